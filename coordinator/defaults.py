@@ -71,6 +71,9 @@ max_change = 4.0                  # clip updates larger than this multiple of th
 _SHRINKAGE = """\
 shrinkage = {rule:<21} # a rank that few sites train moves less; see `raflora docs method`
 """
+_STEP_WEIGHTS = """\
+step_weights = true               # a record counts the same at a small site as at a large one
+"""
 _MOMENTUM = """\
 momentum = "auto"                 # server momentum, chosen from the numbers of sites and classes
 """
@@ -195,6 +198,7 @@ def render(
         _MASKED if masked else "",
         _WIDE_CORES if masked and has_moments else "",
         _SHRINKAGE.format(rule=json.dumps(row.shrinkage)),
+        _STEP_WEIGHTS if row.optimizer == "muon" else "",
         _MOMENTUM if row.momentum else "",
         _CLIPPING,
     )

@@ -110,6 +110,7 @@ _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("aggregation", "masked"): False,
     ("aggregation", "secure_reports"): False,
     ("aggregation", "wide_cores"): False,
+    ("aggregation", "step_weights"): False,
     ("aggregation", "epsilon"): None,
     ("aggregation", "private_step"): "normalized",
     ("aggregation", "min_organisations"): MIN_ORGANISATIONS,
@@ -510,6 +511,7 @@ class Manifest:
             omits_step_weights=self.omits_step_weights,
             uses_adapter_muon=uses_adapter_muon(self),
             skips_rounds=training.skips_rounds,
+            has_step_weights=self.aggregation.step_weights and uses_adapter_muon(self) and not training.has_few_records,
         )
 
     @property

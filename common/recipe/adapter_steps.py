@@ -53,6 +53,18 @@ def round_distance(recipe: Recipe, steps: int) -> float:
     return steps * _length_factor(recipe, steps)
 
 
+def step_weight(plan: TrainingPlan, num_examples: int) -> int:
+    """Return the weight of an update that stands for so many examples.
+
+    Beyond a short round, a site moves with the root of its steps. With the root of its examples as its weight, a record
+    then counts the same at every site, as in FedNova (arXiv 2007.07481).
+    """
+    if not plan.has_step_weights or plan.local_steps:
+        return num_examples
+    steps = num_examples / plan.batch_size * plan.local_epochs / (plan.epoch_parts or 1)
+    return max(1, round(num_examples * _length_factor(plan.recipe, steps)))
+
+
 def largest_change(plan: TrainingPlan, steps: int) -> float:
     """Return a bound on the root mean square by which so many steps change a parameter. 0 with another optimizer."""
     recipe = plan.recipe
@@ -65,5 +77,5 @@ def unclipped_change(plan: TrainingPlan, steps: int, num_layers: int) -> float:
     return largest_change(plan, steps) * sqrt(few / max(few, num_layers))
 
 
-def _length_factor(recipe: Recipe, steps: int) -> float:
+def _length_factor(recipe: Recipe, steps: float) -> float:
     return sqrt(recipe.full_round_steps / max(recipe.full_round_steps, steps))

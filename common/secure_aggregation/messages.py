@@ -33,6 +33,7 @@ _FLAGS = ("has_cores", "has_loss")  # written only if false, because earlier rel
 KNOWS_MOMENTS = " knows moments"
 HAS_MOMENTS = " has moments"
 KNOWS_WIDE_CORES = " knows wide cores"
+HAS_STEP_WEIGHTS = " has step weights"
 KNOWS_TOKEN_LAYERS = " knows token layers"  # noqa: S105
 FREEZES_TOKEN_LAYERS = " freezes token layers"  # noqa: S105
 CONFIRMS = " confirms"

@@ -73,6 +73,7 @@ class Member:
     knows_wide_cores: bool = False  # it can send its cores in 32-bit words, and the federation allows that
     knows_token_layers: bool = False  # it leaves them out if the sum would not hide them, which 0.7.0 cannot
     freezes_token_layers: bool = False  # it has not trained them
+    has_step_weights: bool = False  # its plan has them, and it can apply them, which 0.8.6 cannot
 
 
 def threshold_of(members: int) -> int:

@@ -14,6 +14,7 @@ from raflora.common.errors import InvalidRequest, NotAuthenticated
 from raflora.common.secure_aggregation.messages import (
     FREEZES_TOKEN_LAYERS,
     HAS_MOMENTS,
+    HAS_STEP_WEIGHTS,
     KNOWS_MOMENTS,
     KNOWS_TOKEN_LAYERS,
     KNOWS_WIDE_CORES,
@@ -75,6 +76,7 @@ def member_of(offer: Offer, client_id: str, rank: int, signer: Certificate | Non
         knows_wide_cores=KNOWS_WIDE_CORES in offer.plan,
         knows_token_layers=KNOWS_TOKEN_LAYERS in offer.plan,
         freezes_token_layers=FREEZES_TOKEN_LAYERS in offer.plan,
+        has_step_weights=HAS_STEP_WEIGHTS in offer.plan,
     )
 
 

@@ -31,6 +31,7 @@ from raflora.common.lora.codec import (
 )
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.modes import TrainedParts
+from raflora.common.recipe.adapter_steps import step_weight
 from raflora.common.system.blas import single_threaded_blas
 from raflora.common.system.failpoints import reach
 from raflora.common.system.threads import in_threads, num_threads
@@ -219,6 +220,7 @@ def _with_missing_moments(report: RoundReport, command: Aggregate, manifest: Man
 
 
 def _job_of(command: Aggregate, manifest: Manifest, levels: tuple[int, ...], blobs: FileBlobs) -> AggregationJob:
+    plan = manifest.plan(command.number, "", training=command.training)
     return AggregationJob(
         spec=manifest.update_spec,
         wire_dtype=manifest.adapter.wire_dtype,
@@ -230,7 +232,7 @@ def _job_of(command: Aggregate, manifest: Manifest, levels: tuple[int, ...], blo
                 path=blobs.open(c.update.digest),
                 rank=c.rank,
                 scaling=manifest.scaling(c.rank),
-                num_examples=c.update.num_examples,
+                num_examples=step_weight(plan, c.update.num_examples),
                 steps=manifest.steps(c.update.num_examples, command.training, c.update.partial),
                 core_steps=manifest.core_steps(c.update.num_examples, command.training),
                 has_moments=manifest.has_moments(c.rank, c.update.size_bytes),

@@ -34,6 +34,7 @@ from raflora.common.lora.statistics_file import (
 )
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection
+from raflora.common.recipe.adapter_steps import step_weight
 from raflora.common.recipe.cursor import Cursor, round_blocks
 from raflora.common.recipe.partial_training import partial_weight
 from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
@@ -604,7 +605,8 @@ class _FederationDriver:
         steps = manifest.steps(examples, opened.training, cut)
         core_steps = manifest.core_steps(examples, opened.training)
         adapter, moments = split_moments(effective(received, scaling=scaling))
-        return EffectiveUpdate(client_id, adapter, examples, steps, scaling, core_steps, moments, change)
+        weight = step_weight(task.plan, examples)
+        return EffectiveUpdate(client_id, adapter, weight, steps, scaling, core_steps, moments, change)
 
     def _is_open(self, opened: OpenRound) -> bool:
         now_open = self.checkpoint.state.open

@@ -570,7 +570,7 @@ class BlobReference(_message.Message):
     def __init__(self, digest: _Optional[str] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class TrainingPlan(_message.Message):
-    __slots__ = ("learning_rate", "local_steps", "local_epochs", "batch_size", "weight_decay", "max_grad_norm", "warmup_steps", "seed", "freezes_lora_a", "lora_dropout", "freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "uses_moments", "epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon", "freezes_token_layers", "skips_rounds")
+    __slots__ = ("learning_rate", "local_steps", "local_epochs", "batch_size", "weight_decay", "max_grad_norm", "warmup_steps", "seed", "freezes_lora_a", "lora_dropout", "freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "uses_moments", "epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon", "freezes_token_layers", "skips_rounds", "has_step_weights")
     LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
     LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     LOCAL_EPOCHS_FIELD_NUMBER: _ClassVar[int]
@@ -593,6 +593,7 @@ class TrainingPlan(_message.Message):
     USES_ADAPTER_MUON_FIELD_NUMBER: _ClassVar[int]
     FREEZES_TOKEN_LAYERS_FIELD_NUMBER: _ClassVar[int]
     SKIPS_ROUNDS_FIELD_NUMBER: _ClassVar[int]
+    HAS_STEP_WEIGHTS_FIELD_NUMBER: _ClassVar[int]
     learning_rate: float
     local_steps: int
     local_epochs: float
@@ -615,7 +616,8 @@ class TrainingPlan(_message.Message):
     uses_adapter_muon: bool
     freezes_token_layers: bool
     skips_rounds: bool
-    def __init__(self, learning_rate: _Optional[float] = ..., local_steps: _Optional[int] = ..., local_epochs: _Optional[float] = ..., batch_size: _Optional[int] = ..., weight_decay: _Optional[float] = ..., max_grad_norm: _Optional[float] = ..., warmup_steps: _Optional[int] = ..., seed: _Optional[int] = ..., freezes_lora_a: bool = ..., lora_dropout: _Optional[float] = ..., freezes_head: bool = ..., muon_step: _Optional[float] = ..., skew_factor: _Optional[float] = ..., corrects_drift: bool = ..., recipe_name: _Optional[str] = ..., uses_moments: bool = ..., epoch_parts: _Optional[int] = ..., part_number: _Optional[int] = ..., omits_step_weights: bool = ..., uses_adapter_muon: bool = ..., freezes_token_layers: bool = ..., skips_rounds: bool = ...) -> None: ...
+    has_step_weights: bool
+    def __init__(self, learning_rate: _Optional[float] = ..., local_steps: _Optional[int] = ..., local_epochs: _Optional[float] = ..., batch_size: _Optional[int] = ..., weight_decay: _Optional[float] = ..., max_grad_norm: _Optional[float] = ..., warmup_steps: _Optional[int] = ..., seed: _Optional[int] = ..., freezes_lora_a: bool = ..., lora_dropout: _Optional[float] = ..., freezes_head: bool = ..., muon_step: _Optional[float] = ..., skew_factor: _Optional[float] = ..., corrects_drift: bool = ..., recipe_name: _Optional[str] = ..., uses_moments: bool = ..., epoch_parts: _Optional[int] = ..., part_number: _Optional[int] = ..., omits_step_weights: bool = ..., uses_adapter_muon: bool = ..., freezes_token_layers: bool = ..., skips_rounds: bool = ..., has_step_weights: bool = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
     __slots__ = ("client_id", "enrol_key", "lease_token", "progress", "session")

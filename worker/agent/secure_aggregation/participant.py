@@ -20,6 +20,7 @@ from raflora.common.secure_aggregation.messages import (
     CONFIRMS,
     FREEZES_TOKEN_LAYERS,
     HAS_MOMENTS,
+    HAS_STEP_WEIGHTS,
     KNOWS_MOMENTS,
     KNOWS_TOKEN_LAYERS,
     KNOWS_WIDE_CORES,
@@ -138,6 +139,7 @@ class Participant:
         if self.task.kind is TaskKind.TRAIN and self.task.sum_request is None:
             plan += KNOWS_TOKEN_LAYERS * (self.token_layers is not None)
             plan += FREEZES_TOKEN_LAYERS * self.freezes_token_layers
+            plan += HAS_STEP_WEIGHTS * self.task.plan.has_step_weights
         scaling = float(self.task.scaling)
         offer = Offer(*keys, num_examples, scaling, plan, has_cores=trained_cores, has_loss=has_loss)
         if noise:

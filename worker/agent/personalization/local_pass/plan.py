@@ -19,7 +19,7 @@ from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import mean_difference, share
 
 FRACTIONS = (0.0, 0.5, 0.75, 1.0)  # of the way from the global adapter to the end of the pass
-_WITHOUT_VALIDATION = 0.75  # the whole way overfits where the sites share a task
+_USUAL_FRACTION = 0.75  # the whole way overfits where the sites share a task, and half is too little where they do not
 _MIN_STEPS = 128  # a small site has had little weight in the global adapter, and needs more than one short pass
 _MAX_PASSES = 2
 
@@ -109,15 +109,24 @@ def interpolated(start: SiteAdapter, update: Adapter, fraction: float) -> SiteAd
 def choose_by_loss(losses: Mapping[float, Sequence[float]], alone: Sequence[float] = ()) -> Choice:
     """Choose by each validation record's loss at each of FRACTIONS.
 
+    A small site has only a few such records, so another fraction must lead the usual one by a standard error.
     The local-only adapter knows nothing of the other sites' records, so it must be clearly better.
     """
     if not any(losses.values()):
-        return Choice(Kept.HOME, _WITHOUT_VALIDATION)
-    ranked = sorted(losses, key=lambda fraction: share(losses[fraction]))
+        return Choice(Kept.HOME, _USUAL_FRACTION)
+    ranked = sorted(_with_evidence(losses), key=lambda fraction: share(losses[fraction]))
     personalized = next(filter(None, ranked), 1.0)
     if alone and (lead := mean_difference(losses[ranked[0]], than=alone)).mean > 0 and lead.is_clear:
         return Choice(Kept.ALONE, personalized)
     return Choice(Kept.HOME if ranked[0] else Kept.TOGETHER, personalized)
+
+
+def _with_evidence(losses: Mapping[float, Sequence[float]]) -> list[float]:
+    """Return the usual fraction, and those that lead it. After a diverged pass, there is only the global adapter."""
+    if _USUAL_FRACTION not in losses:
+        return list(losses)
+    leads = {fraction: mean_difference(losses[_USUAL_FRACTION], than=own) for fraction, own in losses.items()}
+    return [_USUAL_FRACTION, *(fraction for fraction, lead in leads.items() if lead.mean > lead.standard_error)]
 
 
 def _with_core(name: str, own: Factors, rest: Factors, core: Array) -> Factors:
