@@ -54,7 +54,7 @@ class TrainingPlan:
     # Small sites train in only some rounds, and then have more weight (skipping.py).
     skips_rounds: bool = _since("0.8.0", False)
     # An update's weight is `adapter_steps.step_weight`.
-    has_step_weights: bool = _since("0.9.0", False)
+    has_step_weights: bool = _since("0.8.7", False)
 
     @property
     def has_parts(self) -> bool:

@@ -10,6 +10,7 @@ import pytest
 from coordinators import serving
 from gguf_servers import free_port
 from masking_sites import stored
+from releases import release_of
 from tiny_models import tiny_llama
 from trainer_fork_server import with_torch
 
@@ -151,6 +152,22 @@ async def test_a_small_site_skips_rounds_of_a_secure_sum_and_chooses_by_one_reco
     assert read_positions(sites[-1].state_dir, state.manifest_digest) == {1: pytest.approx(1 / 3)}
     assert update_of(sites[-1], "home")
     assert json.loads((await run("personalize", "d", "--format=json")).out)["kept"] == "home"
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("has_older", [False, True])
+async def test_a_secure_sum_with_an_older_worker_says_that_it_lacks_step_weights(run, has_older, tmp_path, capsys):
+    fixed = ("rounds.num_rounds=1", "rounds.evaluate_every=0", "evaluation.scored_answers=0")
+    config = await initialized(run, ("--secure-aggregation",), *fixed)
+    older = release_of("f96834e8", tmp_path / "release", "0.8.6")
+    async with serving(config):
+        sizes = {"a": 288, "b": 192, "c": 96}
+        first, *others = [await joined(run, *site, "home=off", "compared_prompts=0") for site in sizes.items()]
+        started = asyncio.to_thread(older.run, "worker", "--config", "a.toml") if has_older else work(first)
+        await asyncio.gather(started, *map(work, others))
+    assert [len(record.contributions) for record in stored(config).history] == [3]
+    warnings = [line for line in capsys.readouterr().err.splitlines() if "lacks aggregation.step_weights" in line]
+    assert ["clients=['a']" in line for line in warnings] == [True] * has_older
 
 
 @pytest.mark.nightly

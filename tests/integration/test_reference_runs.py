@@ -52,6 +52,7 @@ BY_CHANCE |= {"rounds_contributed"}  # of a site that joins again, before or aft
 BY_ROUNDING = {"adapter_digest", "slice_digest", "replica"}
 COMPRESSED = {"recipe-5-plain": 0.01, "recipe-5-secure": 1e-3}  # tolerances; 0.7.0 expands a change to bfloat16
 COMPRESSED |= {"recipe-5-skipping": 1e-3, "recipe-5-skipping-secure": 1e-3, "recipe-5-few-records": 1e-3}
+COMPRESSED |= {"recipe-5-step-weights-secure": 1e-3}
 RESULTS = ("HeadComputed", "AdapterPublished")
 UNMASKING = "open"  # the last step of a secure sum
 CONFIRMING = "confirm"  # the consistency round of a sum with shared noise

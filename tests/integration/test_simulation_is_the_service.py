@@ -263,3 +263,25 @@ async def test_real_sites_with_few_records_correct_their_drift_as_simulated_ones
 
     await serve(served(config, tmp_path / "real", work), tmp_path, tmp_path / "base", clients)
     assert told_by(tmp_path / "real" / "journal.sqlite")[2] == simulated
+
+
+@pytest.mark.parametrize("preset", ["init", "init-secure"])
+async def test_real_sites_get_the_step_weights_of_simulated_ones(preset, tmp_path):
+    plan = plan_of({"preset": preset, "set": MUON}, 3, 1)
+    material = material_in(tmp_path / "base")
+    work = material.work(8)
+    clients = make_population(material.train_labels, None, plan.experiment.clients, validation=0.2, seed=plan.key.seed)
+    clients = (replace(clients[0], train=clients[0].train[:10]), *clients[1:])
+    config = coordinator_config(plan, material, clients, narrowest_layer=work.spec.largest_rank)
+    training = config.training.model_copy(update={"local_steps": 0, "batch_size": 2})
+
+    def simulated(*, step_weights):
+        aggregation = config.aggregation.model_copy(update={"step_weights": step_weights})
+        changed = config.model_copy(update={"training": training, "aggregation": aggregation})
+        setup = Setup(Manifest.of(changed, work.spec, work.base_model_digest), clients, work)
+        return changed, publish_next(setup, initialize_federation(setup).checkpoint).checkpoint
+
+    weighted, expected = simulated(step_weights=True)
+    assert expected.state.adapter_digest != simulated(step_weights=False)[1].state.adapter_digest
+    await serve(served(weighted, tmp_path / "real", work), tmp_path, tmp_path / "base", clients)
+    assert told_by(tmp_path / "real" / "journal.sqlite")[2] == [expected.state.adapter_digest]

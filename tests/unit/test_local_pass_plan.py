@@ -13,6 +13,7 @@ from raflora.worker.agent.personalization.export import with_remainder
 from raflora.worker.agent.personalization.gain import table_lines
 from raflora.worker.agent.personalization.initialization import strongest_first
 from raflora.worker.agent.personalization.local_pass.plan import (
+    FRACTIONS,
     Choice,
     SiteAdapter,
     choose_by_loss,
@@ -66,16 +67,31 @@ def test_the_export_computes_the_trained_slice_the_remainder_and_the_core():
 @pytest.mark.parametrize(
     ("losses", "alone", "expected"),
     [
-        ((3, 2, 1), [], Choice(Kept.HOME, 1.0)),
-        ((3, 1, 2), [], Choice(Kept.HOME, 0.5)),
-        ((1, 2, 3), [], Choice(Kept.TOGETHER, 0.5)),
-        ((3, 2, 1), [0.1, 1.7] * 3, Choice(Kept.HOME, 1.0)),
-        ((3, 2, 1), [0.8, 0.9] * 3, Choice(Kept.ALONE, 1.0)),
+        ((4, 3, 2, 1), [], Choice(Kept.HOME, 1.0)),
+        ((4, 1, 2, 3), [], Choice(Kept.HOME, 0.5)),
+        ((1, 2, 3, 4), [], Choice(Kept.TOGETHER, 0.5)),
+        ((4, 3, 2, 1), [0.1, 1.7] * 3, Choice(Kept.HOME, 1.0)),
+        ((4, 3, 2, 1), [0.8, 0.9] * 3, Choice(Kept.ALONE, 1.0)),
     ],
 )
 def test_the_lowest_loss_wins_but_the_baseline_only_with_a_clear_lead(losses, alone, expected):
-    by_fraction = {fraction: [loss] * 6 for fraction, loss in zip((0.0, 0.5, 1.0), losses, strict=True)}
+    by_fraction = {fraction: [loss] * 6 for fraction, loss in zip(FRACTIONS, losses, strict=True)}
     assert choose_by_loss(by_fraction, alone) == expected
+
+
+@pytest.mark.parametrize("other", [0.0, 0.5, 1.0])
+def test_one_odd_record_does_not_move_a_site_from_the_usual_fraction(other):
+    losses = {fraction: [2.0] * 7 for fraction in FRACTIONS} | {0.75: [1.0] * 7}
+    odd = losses | {other: [1.1] * 6 + [0.0]}
+    assert np.mean(odd[other]) < 1.0
+    assert choose_by_loss(odd) == Choice(Kept.HOME, 0.75)
+    steady = choose_by_loss(losses | {other: [0.9] * 6 + [1.1]})
+    assert steady == (Choice(Kept.HOME, other) if other else Choice(Kept.TOGETHER, 0.75))
+
+
+def test_a_site_whose_pass_has_diverged_compares_the_baseline_with_the_global_adapter():
+    assert choose_by_loss({0.0: [1.0] * 6}, [1.1, 1.2] * 3).kept is Kept.TOGETHER
+    assert choose_by_loss({0.0: [1.0] * 6}, [0.8, 0.9] * 3).kept is Kept.ALONE
 
 
 @pytest.mark.parametrize("count", [4, 7, 30, 200])

@@ -1,0 +1,75 @@
+"""With `aggregation.step_weights`, a record counts the same at a small site as at a large one."""
+
+from dataclasses import replace
+
+import pytest
+from coordinators import SPEC
+from planned_runs import settings_with
+
+from raflora.common.recipe.adapter_steps import round_distance, step_weight
+from raflora.common.secure_aggregation.roster import Attempt, Member
+from raflora.common.secure_aggregation.training_roster import training_roster
+from raflora.coordinator.defaults import default_settings
+from raflora.coordinator.manifest import Manifest, training_of
+
+RECORDS = {"a": 9600, "b": 6144, "c": 2400, "d": 96}  # 400, 256, 100 and 4 steps
+
+
+def manifest_with(*, optimizer="muon", step_weights=True):
+    config = settings_with(optimizer=optimizer)
+    changes = {
+        "aggregation": config.aggregation.model_copy(update={"step_weights": step_weights}),
+        "training": config.training.model_copy(update={"epoch_parts": 3}),
+    }
+    return Manifest.of(config.model_copy(update=changes), SPEC, "")
+
+
+def roster_of(plan, older=""):
+    members = [
+        Member(name, name, 2, records, 1.0, b"", b"", has_step_weights=name != older)
+        for name, records in RECORDS.items()
+    ]
+    return training_roster(Attempt("", 1, 1), members, plan, 3, has_cores=True)
+
+
+@pytest.mark.parametrize("steps", [4, 9, 100, 10_000])
+@pytest.mark.parametrize("local_epochs", [1.0, 0.125, 2.0])
+def test_every_record_moves_the_adapter_equally_far(steps, local_epochs):
+    plan = replace(manifest_with().plan(1, ""), local_epochs=local_epochs)
+    records_per_step = plan.batch_size * plan.epoch_parts / local_epochs
+    records = round(steps * records_per_step)
+    moved = step_weight(plan, records) * round_distance(plan.recipe, steps)
+    assert moved / records == pytest.approx(4, rel=0.01)
+
+
+def test_the_weight_is_the_number_of_records_where_all_sites_move_equally_far():
+    plan = manifest_with().plan(1, "")
+    assert [step_weight(plan, records) for records in (1, 40, 96)] == [1, 40, 96]
+    assert step_weight(replace(plan, local_steps=50), 9600) == 9600
+
+
+def test_only_muon_without_drift_correction_has_them():
+    manifest = manifest_with()
+    few = replace(training_of(manifest.training), has_few_records=True)
+    assert manifest.plan(1, "").has_step_weights
+    assert step_weight(manifest.plan(1, "", training=few), 9600) == 9600
+    assert step_weight(manifest_with(optimizer="adamw").plan(1, ""), 9600) == 9600
+    assert step_weight(manifest_with(step_weights=False).plan(1, ""), 9600) == 9600
+
+
+def test_a_secure_sum_has_them_only_if_every_member_does_and_keeps_its_ranges():
+    plan = manifest_with().plan(1, "")
+    roster, older = roster_of(plan), roster_of(plan, older="d")
+    shares = dict(zip("abcd", (10 / 24, 8 / 24, 5 / 24, 1 / 24), strict=True))
+    assert roster.weights(0) == pytest.approx(shares)
+    assert roster.core_weights == pytest.approx(shares)
+    assert older == roster_of(replace(plan, has_step_weights=False), older="d"), "as that worker derives it"
+    assert (roster.limit, roster.core_limit) == (older.limit, older.core_limit)
+    assert roster.digest != older.digest
+
+
+@pytest.mark.parametrize("masked", [False, True])
+def test_init_writes_them_only_for_recipe_5(masked):
+    assert default_settings(task="causal-lm", masked=masked)["aggregation"]["step_weights"]
+    assert "step_weights" not in default_settings(task="causal-lm", masked=masked, recipe="4")["aggregation"]
+    assert "step_weights" not in default_settings(task="sequence-classification", masked=masked)["aggregation"]
