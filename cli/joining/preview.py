@@ -29,7 +29,7 @@ from raflora.common.text import disclosure
 from raflora.worker.agent.guard.policy import freezes_token_layers, has_builtin_steps
 from raflora.worker.agent.guard.report_offer import is_summing, limits_of, offer_by_settings, offers_preprocessing
 from raflora.worker.agent.messages import HandshakeResult
-from raflora.worker.agent.personalization.selection import FEW_RECORDS
+from raflora.worker.agent.personalization.selection import too_few_to_compare
 from raflora.worker.agent.privacy.counts import has_noised_counts
 from raflora.worker.agent.privacy.ledger import entries_in, unit_of_ledger
 from raflora.worker.agent.privacy.report import report_on
@@ -120,8 +120,9 @@ async def data_lines(
         lines.append(
             f"! {too_few_to_audit(found.num_test_groups, unit_in(config))}; raise data.holdout now, or set data.test"
         )
-    if found.num_test_groups <= FEW_RECORDS and not (config.evaluator or config.data.has_groups):
-        lines.append(f"! a comparison with training alone needs more than {FEW_RECORDS} test records")
+    few = too_few_to_compare(has_local_pass=handshake.uses_adapter_muon and task_spec(task).writes_answers)
+    if found.num_test_groups <= few and not (config.evaluator or config.data.has_groups):
+        lines.append(f"! a comparison with training alone needs more than {few} test records")
     lines += [f"! {note}" for note in found.notes]
     lines += [f"! {line}" for line in sketch_refusal(config, handshake, found.per_rank, config.rank)]
     if found.example:

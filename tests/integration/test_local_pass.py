@@ -136,14 +136,14 @@ async def test_each_site_gets_one_model_from_the_best_round_and_a_table(run):
     assert "Local-only adapter" in unlimited
 
 
-async def test_a_small_site_skips_rounds_of_a_secure_sum_and_chooses_by_one_record(run):
+async def test_a_small_site_skips_rounds_of_a_secure_sum_and_is_compared_on_four_records(run):
     short = ("rounds.min_records=0", "rounds.overhead_share=0.9", "rounds.evaluate_every=0", "rounds.min_clients=4")
     config = await initialized(
         run, ("--secure-aggregation",), *short, f"rounds.passes={1 / 3}", "evaluation.scored_answers=0"
     )
     async with serving(config):
         sites = [await joined(run, name, 192, "home=off", "compared_prompts=0") for name in "abc"]
-        sites.append(await joined(run, "d", 96, "compared_prompts=0", held_out=1))
+        sites.append(await joined(run, "d", 96, "compared_prompts=0", held_out=6))
         await asyncio.gather(*map(work, sites))
     state = stored(config)
     first, second = ({each.client_id: each.update.num_examples for each in r.contributions} for r in state.history)
@@ -151,7 +151,9 @@ async def test_a_small_site_skips_rounds_of_a_secure_sum_and_chooses_by_one_reco
     assert second == dict.fromkeys("abc", 192)
     assert read_positions(sites[-1].state_dir, state.manifest_digest) == {1: pytest.approx(1 / 3)}
     assert update_of(sites[-1], "home")
-    assert json.loads((await run("personalize", "d", "--format=json")).out)["kept"] == "home"
+    gain = json.loads((await run("personalize", "d", "--format=json")).out)
+    assert gain["num_records"] == 4
+    assert [each["model"] for each in gain["models"]] == ["base", "alone", "together", "home"]
 
 
 @pytest.mark.nightly
@@ -192,7 +194,7 @@ async def test_a_restart_keeps_and_reports_the_comparison_of_a_site_with_a_small
     config = await initialized(run, (), "rounds.num_rounds=1", "evaluation.scored_answers=0")
     async with serving(config):
         small = await joined(run, "a", 48, "policy.may_send_gain=true", "compared_prompts=0", held_out=0)
-        assert "training alone needs more than 10 test records" in " ".join("".join(capsys.readouterr()).split())
+        assert "training alone needs more than 5 test records" in " ".join("".join(capsys.readouterr()).split())
         await asyncio.gather(work(small), work(await joined(run, "b", 48, "home=off", "compared_prompts=0")))
         assert "Set data.test to more than 10" in (await run("personalize", "a")).out
         compared = (await run("personalize", "--config", "a.toml", "--set", "data.test=b-test.jsonl")).out

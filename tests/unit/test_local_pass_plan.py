@@ -89,6 +89,11 @@ def test_one_odd_record_does_not_move_a_site_from_the_usual_fraction(other):
     assert steady == (Choice(Kept.HOME, other) if other else Choice(Kept.TOGETHER, 0.75))
 
 
+@pytest.mark.parametrize(("count", "kept"), [(1, Kept.HOME), (2, Kept.HOME), (3, Kept.TOGETHER)])
+def test_a_choice_needs_three_records(count, kept):
+    assert choose_by_loss({fraction: [1 + fraction] * count for fraction in FRACTIONS}).kept is kept
+
+
 def test_a_site_whose_pass_has_diverged_compares_the_baseline_with_the_global_adapter():
     assert choose_by_loss({0.0: [1.0] * 6}, [1.1, 1.2] * 3).kept is Kept.TOGETHER
     assert choose_by_loss({0.0: [1.0] * 6}, [0.8, 0.9] * 3).kept is Kept.ALONE

@@ -14,6 +14,7 @@ from enum import StrEnum
 from statistics import stdev
 
 FEW_RECORDS = 10  # with this many test records or fewer, no comparison is made
+_FEW_LOSSES = 5  # the same for a language model, whose loss can show a gain on the four that its choice leaves of six
 _QUANTILE = 1.96  # normal quantile for a 95% confidence interval
 _LOST_DEGREES = 2.5  # widens the normal interval to within 1 % of Student's, from four values on
 
@@ -79,6 +80,11 @@ class Difference:
     def standard_error(self) -> float:
         """The standard error of `mean`."""
         return self.give_or_take / _QUANTILE
+
+
+def too_few_to_compare(*, has_local_pass: bool) -> int:
+    """Return the largest number of held-out records with which a site reports no comparison."""
+    return _FEW_LOSSES if has_local_pass else FEW_RECORDS
 
 
 def share(outcomes: Sequence[float]) -> float:

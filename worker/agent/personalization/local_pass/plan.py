@@ -20,6 +20,7 @@ from raflora.worker.agent.personalization.selection import mean_difference, shar
 
 FRACTIONS = (0.0, 0.5, 0.75, 1.0)  # of the way from the global adapter to the end of the pass
 _USUAL_FRACTION = 0.75  # the whole way overfits where the sites share a task, and half is too little where they do not
+_MIN_CHOOSING = 3  # a choice by fewer records is worse than none
 _MIN_STEPS = 128  # a small site has had little weight in the global adapter, and needs more than one short pass
 _MAX_PASSES = 2
 
@@ -125,6 +126,8 @@ def _with_evidence(losses: Mapping[float, Sequence[float]]) -> list[float]:
     """Return the usual fraction, and those that lead it. After a diverged pass, there is only the global adapter."""
     if _USUAL_FRACTION not in losses:
         return list(losses)
+    if len(losses[_USUAL_FRACTION]) < _MIN_CHOOSING:
+        return [_USUAL_FRACTION]
     leads = {fraction: mean_difference(losses[_USUAL_FRACTION], than=own) for fraction, own in losses.items()}
     return [_USUAL_FRACTION, *(fraction for fraction, lead in leads.items() if lead.mean > lead.standard_error)]
 

@@ -29,8 +29,8 @@ from raflora.worker.agent.personalization.local_pass.plan import (
 )
 from raflora.worker.agent.personalization.progress import ProgressReporter
 from raflora.worker.agent.personalization.recipe import Stage
-from raflora.worker.agent.personalization.selection import FEW_RECORDS
 from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.personalization.selection import too_few_to_compare
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.trainer_protocol import TEST, UNDIVIDED, VALIDATION, Evaluate, Evaluated
 
@@ -43,7 +43,7 @@ class LocalPass:
         self._received = received
         self._candidates = Candidates(context, folder, received.scaling)
         self._progress = ProgressReporter(context.config.state_dir, context.seconds_per_step)
-        self._compares = context.loaded.num_test_examples > FEW_RECORDS
+        self._compares = context.loaded.num_test_examples > too_few_to_compare(has_local_pass=True)
         self._located: dict[str, Evaluate] = {Kept.TOGETHER: received}
         self._losses: dict[float, Sequence[float]] = {}
         self._notes: list[str] = []
