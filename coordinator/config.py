@@ -403,8 +403,8 @@ class AggregationConfig(MethodConfig):
     step_weights: bool = False
     """Weight an update by about the root of its records, so that a record counts the same at every site. Without it, a
     large site has more weight and also takes more steps. It applies only with `training.optimizer = "muon"`, and not
-    under the rule for few records. `raflora init` sets it for a language model. A secure sum with a worker of 0.8.6 or
-    earlier is weighted by records, with a warning."""
+    with `local_steps` or under the rule for few records. `raflora init` sets it for a language model. A secure sum with
+    a worker of 0.8.6 or earlier is weighted by records, with a warning."""
     masked: bool = False
     """Enable secure aggregation (SecAgg): the coordinator learns only sums of updates, never an individual update.
     Requires the method `raflora-factors` or `core`, and at least three organizations."""

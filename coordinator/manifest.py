@@ -511,8 +511,13 @@ class Manifest:
             omits_step_weights=self.omits_step_weights,
             uses_adapter_muon=uses_adapter_muon(self),
             skips_rounds=training.skips_rounds,
-            has_step_weights=self.aggregation.step_weights and uses_adapter_muon(self) and not training.has_few_records,
+            has_step_weights=self._has_step_weights(training),
         )
+
+    def _has_step_weights(self, training: Training) -> bool:
+        """With `local_steps`, all sites move equally far. The rule for few records corrects their drift instead."""
+        applies = uses_adapter_muon(self) and not (training.local_steps or training.has_few_records)
+        return self.aggregation.step_weights and applies
 
     @property
     def rules(self) -> Rules:

@@ -370,8 +370,8 @@ class SitePolicy(_SumSwitches):
     """Maximum total number of evaluations that this worker sends, counted from egress.jsonl. Unset: no limit."""
     min_examples: int = Field(default=1, ge=1)
     """Minimum number of examples. A worker with fewer training examples (an evaluator: test examples) does not join,
-    and an evaluation on fewer test examples is refused. If a part of an epoch would have fewer (counted without
-    packing), each round trains on all examples."""
+    an evaluation on fewer test examples is refused, and a gain on fewer is not sent. If a part of an epoch would have
+    fewer (counted without packing), each round trains on all examples."""
     may_train_token_layers: bool = True
     """Whether to train the layers whose input depends on the token alone. Their update lists the round's words. A
     federation with `training.freeze_token_layers` never trains them."""

@@ -59,7 +59,7 @@ def step_weight(plan: TrainingPlan, num_examples: int) -> int:
     Beyond a short round, a site moves with the root of its steps. With the root of its examples as its weight, a record
     then counts the same at every site, as in FedNova (arXiv 2007.07481).
     """
-    if not plan.has_step_weights or plan.local_steps:
+    if not plan.has_step_weights:
         return num_examples
     steps = num_examples / plan.batch_size * plan.local_epochs / (plan.epoch_parts or 1)
     return max(1, round(num_examples * _length_factor(plan.recipe, steps)))

@@ -1,7 +1,7 @@
 """The defaults of a new federation, with one row for each kind of task. benchmarks/README.md has the evidence.
 
 `raflora init` and the simulation's presets render a row as settings (coordinator/defaults.py), which a federation then
-keeps. Only `step_weights` is no setting: running federations read it here, so it cannot change within a recipe version.
+keeps. Only the cores' `step_weights` are no setting: running federations read them here, so they need a recipe version.
 """
 
 from dataclasses import dataclass, replace

@@ -97,7 +97,7 @@ def _warn_without_step_weights(command: Aggregate, manifest: Manifest, roster: R
     older = [member.client_id for member in roster.members if not member.has_step_weights]
     if older and manifest.plan(command.number, "", training=command.training).has_step_weights:
         log.warning(
-            "the sum lacks aggregation.step_weights, which favors the large sites; upgrade these workers",
+            "the sum lacks aggregation.step_weights, so large sites count twice; upgrade these workers",
             round=command.number,
             clients=older,
         )

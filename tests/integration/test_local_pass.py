@@ -141,9 +141,10 @@ async def test_a_small_site_skips_rounds_of_a_secure_sum_and_is_compared_on_four
     config = await initialized(
         run, ("--secure-aggregation",), *short, f"rounds.passes={1 / 3}", "evaluation.scored_answers=0"
     )
+    keeps_gain = "policy.may_send_gain=true", "policy.min_examples=5"
     async with serving(config):
         sites = [await joined(run, name, 192, "home=off", "compared_prompts=0") for name in "abc"]
-        sites.append(await joined(run, "d", 96, "compared_prompts=0", held_out=6))
+        sites.append(await joined(run, "d", 96, "compared_prompts=0", *keeps_gain, held_out=7))
         await asyncio.gather(*map(work, sites))
     state = stored(config)
     first, second = ({each.client_id: each.update.num_examples for each in r.contributions} for r in state.history)
@@ -153,6 +154,7 @@ async def test_a_small_site_skips_rounds_of_a_secure_sum_and_is_compared_on_four
     assert update_of(sites[-1], "home")
     gain = json.loads((await run("personalize", "d", "--format=json")).out)
     assert gain["num_records"] == 4
+    assert not state.reported_gains
     assert [each["model"] for each in gain["models"]] == ["base", "alone", "together", "home"]
 
 
@@ -194,7 +196,7 @@ async def test_a_restart_keeps_and_reports_the_comparison_of_a_site_with_a_small
     config = await initialized(run, (), "rounds.num_rounds=1", "evaluation.scored_answers=0")
     async with serving(config):
         small = await joined(run, "a", 48, "policy.may_send_gain=true", "compared_prompts=0", held_out=0)
-        assert "training alone needs more than 5 test records" in " ".join("".join(capsys.readouterr()).split())
+        assert "training alone needs more than 6 test records" in " ".join("".join(capsys.readouterr()).split())
         await asyncio.gather(work(small), work(await joined(run, "b", 48, "home=off", "compared_prompts=0")))
         assert "Set data.test to more than 10" in (await run("personalize", "a")).out
         compared = (await run("personalize", "--config", "a.toml", "--set", "data.test=b-test.jsonl")).out

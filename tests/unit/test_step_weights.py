@@ -43,9 +43,16 @@ def test_every_record_moves_the_adapter_equally_far(steps, local_epochs):
 
 
 def test_the_weight_is_the_number_of_records_where_all_sites_move_equally_far():
-    plan = manifest_with().plan(1, "")
-    assert [step_weight(plan, records) for records in (1, 40, 96)] == [1, 40, 96]
-    assert step_weight(replace(plan, local_steps=50), 9600) == 9600
+    manifest = manifest_with()
+    assert [step_weight(manifest.plan(1, ""), records) for records in (1, 40, 96)] == [1, 40, 96]
+    fixed = replace(training_of(manifest.training), local_steps=50)
+    assert step_weight(manifest.plan(1, "", training=fixed), 9600) == 9600
+
+
+def test_a_site_that_skips_rounds_counts_as_one_with_a_block_in_each():
+    plan = replace(manifest_with().plan(1, ""), local_epochs=1 / 25, skips_rounds=True)  # c has one block per round
+    weights = {member.client_id: member.num_examples for member in roster_of(plan).members}
+    assert weights == {"a": 4800, "b": 3840, "c": 2400, "d": 2400}
 
 
 def test_only_muon_without_drift_correction_has_them():
@@ -63,7 +70,7 @@ def test_a_secure_sum_has_them_only_if_every_member_does_and_keeps_its_ranges():
     shares = dict(zip("abcd", (10 / 24, 8 / 24, 5 / 24, 1 / 24), strict=True))
     assert roster.weights(0) == pytest.approx(shares)
     assert roster.core_weights == pytest.approx(shares)
-    assert older == roster_of(replace(plan, has_step_weights=False), older="d"), "as that worker derives it"
+    assert older == roster_of(replace(plan, has_step_weights=False), older="d")
     assert (roster.limit, roster.core_limit) == (older.limit, older.core_limit)
     assert roster.digest != older.digest
 

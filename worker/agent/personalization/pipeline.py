@@ -39,8 +39,8 @@ from raflora.worker.agent.personalization.messages import (
     rare_classes_note,
 )
 from raflora.worker.agent.personalization.progress import ProgressReporter
+from raflora.worker.agent.personalization.selection import FEW_RECORDS, Outcomes, Personalization, choose, share
 from raflora.worker.agent.personalization.selection import Adapter as Kept
-from raflora.worker.agent.personalization.selection import Outcomes, Personalization, choose, share, too_few_to_compare
 from raflora.worker.agent.personalization.training import CandidateTraining
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.trainer_protocol import Evaluate
@@ -85,9 +85,8 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
 
 
 def _is_only_comparison(gain: Gain, context: PersonalizationContext) -> bool:
-    """Return whether this result compares the same adapters on a test file, and the holdout is too small to do so."""
-    few = too_few_to_compare(has_local_pass=context.past.has_local_pass)
-    has_small_holdout = not context.config.data.test and context.loaded.num_test_examples <= few
+    """Return whether this result compares the same adapters on a test file, and the holdout is too small to replace it."""
+    has_small_holdout = not context.config.data.test and context.loaded.num_test_examples <= FEW_RECORDS
     return has_small_holdout and gain.num_records > 0 and gain.train_digest == context.digests.train
 
 

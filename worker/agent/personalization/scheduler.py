@@ -25,7 +25,7 @@ from raflora.worker.agent.personalization.export import HOME
 from raflora.worker.agent.personalization.gain import BASE, Gain, table_lines
 from raflora.worker.agent.personalization.messages import ASK_LATER, CUSTOM_SCRIPT_HINT
 from raflora.worker.agent.personalization.pipeline import personalize_adapter
-from raflora.worker.agent.personalization.selection import FEW_RECORDS
+from raflora.worker.agent.personalization.selection import FEW_RECORDS, MIN_CLEAR_VALUES
 from raflora.worker.agent.privacy.disclosure import reported_metrics
 from raflora.worker.agent.stored_texts import PAGE_FILE
 from raflora.worker.agent.supervision.custom_script import JoinedScript
@@ -162,6 +162,9 @@ class PersonalizationScheduler:
         policy = self._worker.config.policy
         shares = reported_metrics(policy, gain_fractions(gain) | _rest_of_table(gain))
         if not (policy.may_send_gain and shares and gain.num_records):
+            return
+        if gain.num_records < (fewest := max(MIN_CLEAR_VALUES, policy.min_examples)):
+            log.info("the comparison is not sent, because it has too few test records", fewest=fewest)
             return
         # Without a custom script, only a result stored by an earlier release has no metric.
         metric = gain.metric or (CUSTOM_SCORE if self._is_custom_script else "")

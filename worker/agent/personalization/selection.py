@@ -14,7 +14,8 @@ from enum import StrEnum
 from statistics import stdev
 
 FEW_RECORDS = 10  # with this many test records or fewer, no comparison is made
-_FEW_LOSSES = 5  # the same for a language model, whose loss can show a gain on the four that its choice leaves of six
+_FEW_LOSSES = 6  # the same for a language model, which chooses by three of seven and compares its loss on four
+MIN_CLEAR_VALUES = 4  # `mean_difference` of fewer is never clear
 _QUANTILE = 1.96  # normal quantile for a 95% confidence interval
 _LOST_DEGREES = 2.5  # widens the normal interval to within 1 % of Student's, from four values on
 
@@ -112,7 +113,7 @@ def mean_difference(values: Sequence[float], than: Sequence[float]) -> Differenc
     """Return the paired difference of values without bounds, such as losses, with about Student's interval."""
     pairs = [one - other for one, other in zip(values, than, strict=True)]
     count = len(pairs)
-    if count <= _LOST_DEGREES + 1:  # so few values show nothing
+    if count < MIN_CLEAR_VALUES:
         return Difference(share(pairs), max(map(abs, pairs)))
     return Difference(share(pairs), _QUANTILE * stdev(pairs) / math.sqrt(count - _LOST_DEGREES))
 

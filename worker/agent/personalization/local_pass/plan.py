@@ -20,7 +20,7 @@ from raflora.worker.agent.personalization.selection import mean_difference, shar
 
 FRACTIONS = (0.0, 0.5, 0.75, 1.0)  # of the way from the global adapter to the end of the pass
 _USUAL_FRACTION = 0.75  # the whole way overfits where the sites share a task, and half is too little where they do not
-_MIN_CHOOSING = 3  # a choice by fewer records is worse than none
+_MIN_CHOOSING = 3  # fewer records give no usable standard error
 _MIN_STEPS = 128  # a small site has had little weight in the global adapter, and needs more than one short pass
 _MAX_PASSES = 2
 
@@ -117,9 +117,15 @@ def choose_by_loss(losses: Mapping[float, Sequence[float]], alone: Sequence[floa
         return Choice(Kept.HOME, _USUAL_FRACTION)
     ranked = sorted(_with_evidence(losses), key=lambda fraction: share(losses[fraction]))
     personalized = next(filter(None, ranked), 1.0)
-    if alone and (lead := mean_difference(losses[ranked[0]], than=alone)).mean > 0 and lead.is_clear:
+    if alone and is_clearly_lower(alone, than=losses[ranked[0]]):
         return Choice(Kept.ALONE, personalized)
     return Choice(Kept.HOME if ranked[0] else Kept.TOGETHER, personalized)
+
+
+def is_clearly_lower(losses: Sequence[float], *, than: Sequence[float]) -> bool:
+    """Compare two models' losses on the same records."""
+    lead = mean_difference(than, than=losses)
+    return lead.mean > 0 and lead.is_clear
 
 
 def _with_evidence(losses: Mapping[float, Sequence[float]]) -> list[float]:
