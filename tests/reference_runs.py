@@ -119,6 +119,8 @@ _VALID_UNTIL = datetime(2220, 1, 1, tzinfo=UTC)
 
 def origin_of(mode):
     """Return the commit and the version of the release that began this federation."""
+    if "step-weights" in mode:
+        return "7738cb59", "0.8.7"
     if "few-records" in mode:
         return "4a59917e", "0.8.6"
     if "skipping" in mode:

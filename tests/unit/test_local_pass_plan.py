@@ -19,6 +19,7 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     choose_by_loss,
     interpolated,
     plan_for,
+    reconsidered,
 )
 from raflora.worker.agent.personalization.local_pass.report import gain_of
 from raflora.worker.agent.personalization.selection import Adapter as Kept
@@ -92,6 +93,16 @@ def test_one_odd_record_does_not_move_a_site_from_the_usual_fraction(other):
 @pytest.mark.parametrize(("count", "kept"), [(1, Kept.HOME), (2, Kept.HOME), (3, Kept.TOGETHER)])
 def test_a_choice_needs_three_records(count, kept):
     assert choose_by_loss({fraction: [1 + fraction] * count for fraction in FRACTIONS}).kept is kept
+
+
+@pytest.mark.parametrize(
+    ("num_validation", "alone", "kept"),
+    [(3, [0.8, 0.9] * 2, Kept.ALONE), (3, [0.1, 1.7] * 2, Kept.HOME), (4, [0.8, 0.9] * 2, Kept.HOME)],
+)
+def test_test_records_choose_only_a_clearly_better_baseline_that_validation_could_not(num_validation, alone, kept):
+    choice = Choice(Kept.HOME, 0.75)
+    assert reconsidered(choice, num_validation, {Kept.HOME: [1.0] * 4, Kept.ALONE: alone}) == Choice(kept, 0.75)
+    assert reconsidered(choice, num_validation, {Kept.HOME: [1.0] * 4}) == choice
 
 
 def test_a_site_whose_pass_has_diverged_compares_the_baseline_with_the_global_adapter():

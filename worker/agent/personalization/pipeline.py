@@ -85,7 +85,7 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
 
 
 def _is_only_comparison(gain: Gain, context: PersonalizationContext) -> bool:
-    """Return whether this result compares the same adapters on a test file, and the holdout is too small to replace it."""
+    """Return whether this result compares the same adapters on a test file, and the holdout is too small for that."""
     has_small_holdout = not context.config.data.test and context.loaded.num_test_examples <= FEW_RECORDS
     return has_small_holdout and gain.num_records > 0 and gain.train_digest == context.digests.train
 

@@ -75,7 +75,7 @@ def join(
             `[model]` or `[data]` section.
         model: A torch, transformers or PEFT model, which is modified in place. A PEFT model must already have LoRA on
             the federation's target modules; its adapter weights are replaced.
-        num_examples: The number of training examples. It is the site's weight in the aggregation, and the maximum
+        num_examples: The number of training examples. It sets the site's weight in the aggregation, and the maximum
             that `Round.submit` accepts.
         evaluate: A function without arguments that evaluates the model and returns a dict of metrics, with the same
             rules as in `Round.submit`. If given, the site evaluates every published adapter. The dict may also

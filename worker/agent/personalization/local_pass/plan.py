@@ -15,8 +15,8 @@ from raflora.common.lora.remainder import Remainder
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.system.blas import single_threaded_blas
 from raflora.worker.agent.personalization.recipe import Stage, single_run
+from raflora.worker.agent.personalization.selection import MIN_CLEAR_VALUES, mean_difference, share
 from raflora.worker.agent.personalization.selection import Adapter as Kept
-from raflora.worker.agent.personalization.selection import mean_difference, share
 
 FRACTIONS = (0.0, 0.5, 0.75, 1.0)  # of the way from the global adapter to the end of the pass
 _USUAL_FRACTION = 0.75  # the whole way overfits where the sites share a task, and half is too little where they do not
@@ -117,13 +117,20 @@ def choose_by_loss(losses: Mapping[float, Sequence[float]], alone: Sequence[floa
         return Choice(Kept.HOME, _USUAL_FRACTION)
     ranked = sorted(_with_evidence(losses), key=lambda fraction: share(losses[fraction]))
     personalized = next(filter(None, ranked), 1.0)
-    if alone and is_clearly_lower(alone, than=losses[ranked[0]]):
+    if alone and _is_clearly_lower(alone, than=losses[ranked[0]]):
         return Choice(Kept.ALONE, personalized)
     return Choice(Kept.HOME if ranked[0] else Kept.TOGETHER, personalized)
 
 
-def is_clearly_lower(losses: Sequence[float], *, than: Sequence[float]) -> bool:
-    """Compare two models' losses on the same records."""
+def reconsidered(choice: Choice, num_validation: int, test_losses: Mapping[str, Sequence[float]]) -> Choice:
+    """Keep a baseline that is clearly better on the test records, if the validation records are too few to show it."""
+    if num_validation >= MIN_CLEAR_VALUES or Kept.ALONE not in test_losses:
+        return choice
+    is_better = _is_clearly_lower(test_losses[Kept.ALONE], than=test_losses[choice.kept])
+    return replace(choice, kept=Kept.ALONE) if is_better else choice
+
+
+def _is_clearly_lower(losses: Sequence[float], *, than: Sequence[float]) -> bool:
     lead = mean_difference(than, than=losses)
     return lead.mean > 0 and lead.is_clear
 

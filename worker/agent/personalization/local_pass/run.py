@@ -24,14 +24,14 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     SiteAdapter,
     choose_by_loss,
     interpolated,
-    is_clearly_lower,
     plan_for,
+    reconsidered,
     untrained,
 )
 from raflora.worker.agent.personalization.progress import ProgressReporter
 from raflora.worker.agent.personalization.recipe import Stage
-from raflora.worker.agent.personalization.selection import MIN_CLEAR_VALUES, too_few_to_compare
 from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.personalization.selection import too_few_to_compare
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.trainer_protocol import TEST, UNDIVIDED, VALIDATION, Evaluate, Evaluated
 
@@ -70,9 +70,7 @@ class LocalPass:
             for name, located in self._located.items():
                 self._progress.answer(f"Scoring model {len(scores) + 1} of {len(self._located)} on the test records.")
                 scores[name] = await self._candidates.score(located, TEST)
-        if Kept.ALONE in scores and len(self._losses[0.0]) < MIN_CLEAR_VALUES:  # so few cannot show the baseline's lead
-            is_better = is_clearly_lower(scores[Kept.ALONE].losses, than=scores[choice.kept].losses)
-            choice = replace(choice, kept=Kept.ALONE) if is_better else choice
+            choice = reconsidered(choice, len(self._losses[0.0]), {name: each.losses for name, each in scores.items()})
         gain = report.gain_of(choice, scores, self._context.loaded.num_test_examples, self._notes)
         await asyncio.to_thread(self._export, choice.kept, gain.sentence)
         shown = {title: self._located[name] for name, title in TITLES.items() if name in self._located.keys() - {BASE}}
