@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import fmean
 
 from benchmarks.headline_picture import largest_run, published, right_answers
-from benchmarks.site_model_tables import ALONE, OWN, mean
+from benchmarks.site_model_tables import ALONE, OWN, global_adapter, mean
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = "docs/explanation/results.md"
@@ -70,7 +70,25 @@ def test_the_table_of_what_a_site_gets_has_the_figures_of_its_file():
     assert [row[1:] for row in table_rows(RESULTS, "Task and metric")] == [
         [cell(sites, figure) if sites else "-" for sites in setting.models.values()]
         for (_, source, _), setting in reversed(published().items())
+        if "default" in setting.arms
         for figure in (("test", "others") if source == "e2e" else ("right", "test", "others"))
+    ]
+
+
+def test_the_table_of_step_weights_has_the_figures_of_its_file():
+    def cells(*compared):
+        means = (mean(sites, "test") for sites in compared)
+        smallest = (min(sites.values(), key=lambda site: site["records"])["test"] for sites in compared)
+        return [" / ".join(f"{loss:.3f}" for loss in losses) for losses in (means, smallest)]
+
+    pairs = [
+        (control["sites"], row["sites"])
+        for setting in reversed(published().values())
+        for arm, row in sorted(setting.arms.items())
+        if (control := setting.arms.get(f"{arm} aggregation.step_weights=false"))
+    ]
+    assert [row[1:] for row in table_rows(BENCHMARKS, "Test loss without / with")] == [
+        [*cells(*map(global_adapter, pair)), *cells(*pair)] for pair in pairs
     ]
 
 
