@@ -120,7 +120,7 @@ async def data_lines(
         lines.append(
             f"! {too_few_to_audit(found.num_test_groups, unit_in(config))}; raise data.holdout now, or set data.test"
         )
-    few = too_few_to_compare(has_local_pass=handshake.uses_adapter_muon and task_spec(task).writes_answers)
+    few = too_few_to_compare(has_local_pass=handshake.has_recipe_5 and task_spec(task).writes_answers)
     if found.num_test_groups <= few and not (config.evaluator or config.data.has_groups):
         lines.append(f"! a comparison with training alone needs more than {few} test records")
     lines += [f"! {note}" for note in found.notes]

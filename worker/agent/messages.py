@@ -109,6 +109,11 @@ class HandshakeResult:
         return TrainedParts.of(trains_core=self.trains_core, has_extra_core=self.has_extra_core)
 
     @property
+    def has_recipe_5(self) -> bool:
+        """Whether the plans will name recipe 5, which the handshake tells only by the optimizer."""
+        return self.uses_adapter_muon
+
+    @property
     def asked_sums(self) -> tuple[str, ...]:
         """The names of the sums over sites that the federation asks for."""
         return asked_sums(
