@@ -11,7 +11,6 @@ every second one, including the smallest, has an eighth of the global rank. Ever
   fedavg RATE       the mean of factors at the smallest rank, then the same local pass
 
 The last two take the words of data_sizes.py, such as `secure` or `rounds.overhead_share=0.1`.
-With `all-validation`, a control, each site chooses its model on all of its validation records.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 
@@ -123,7 +122,7 @@ def _federated(bed: Testbed, kind: str, words: Sequence[str]) -> dict[str, Any]:
         got = handout.for_rank(site.rank)
         received = SiteAdapter(got.adapter, got.remainder)
         few = site.validation[: max(_MIN_CHOOSING, ceil(_CHOOSING_SHARE * site.num_examples))]
-        choosing = site if "all-validation" in words else replace(site, validation=few)
+        choosing = replace(site, validation=few)
         choice, found = SimulatedSite(bed.work, choosing).personalize(received, stage, None)
         sites[site.client_id] = {
             **_figures(bed, site, found[choice.kept]),
