@@ -11,6 +11,7 @@ every second one, including the smallest, has an eighth of the global rank. Ever
   fedavg RATE       the mean of factors at the smallest rank, then the same local pass
 
 The last two take the words of data_sizes.py, such as `secure` or `rounds.overhead_share=0.1`.
+With the control `full-ranks`, every site has the global rank.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 
@@ -75,6 +76,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def run(bed: Testbed, arm: str) -> dict[str, Any]:
     """Return one arm's figures for each site."""
     kind, *words = arm.split()
+    if "full-ranks" in words:
+        bed = replace(bed, sites=[replace(site, rank=GLOBAL_RANK) for site in bed.sites])
     if kind in ("default", "fedavg"):
         return _federated(bed, kind, words)
     if kind == "base":
