@@ -11,6 +11,7 @@ from coordinators import serving
 from gguf_servers import free_port
 from masking_sites import stored
 from releases import release_of
+from safetensors.numpy import load, save
 from tiny_models import tiny_llama
 from trainer_fork_server import with_torch
 
@@ -83,6 +84,13 @@ async def check_a_killed_pass_resumes(site):
     assert update_of(site, "home") == expected
 
 
+def overflow(site, name):
+    """Leave the finished update finite, but so large that its loss is not."""
+    (path,) = site.state_dir.glob(f"home-work/*/{name}-*.safetensors")
+    path.write_bytes(save({key: np.float32(1e25) * each for key, each in load(path.read_bytes()).items()}))
+    shutil.rmtree(site.state_dir / "home")
+
+
 def check_the_simulation_trains_the_same_baseline(site):
     past = read_history(site.state_dir)
     load = past.federation.load
@@ -134,6 +142,24 @@ async def test_each_site_gets_one_model_from_the_best_round_and_a_table(run):
     assert "Local-only adapter" not in limited
     unlimited = (await run("personalize", "--config", "b.toml", "--set", "max_personalization_seconds=0")).out
     assert "Local-only adapter" in unlimited
+
+
+async def personalized_site(run, *settings):
+    config = await initialized(run, (), "rounds.num_rounds=1", "evaluation.scored_answers=0", *settings)
+    async with serving(config):
+        site = await joined(run, "a", 48, "compared_prompts=0", "policy.max_new_tokens=4", held_out=9)
+        await asyncio.gather(work(site), work(await joined(run, "b", 48, "home=off", "compared_prompts=0")))
+    return site
+
+
+async def test_a_candidate_without_a_finite_validation_loss_is_left_out(run):
+    site = await personalized_site(run)
+    for name, left in (("alone", ["base", "together", "home"]), ("home", ["base", "together"])):
+        overflow(site, name)
+        gain = json.loads((await run("personalize", "a", "--format=json")).out)
+        assert [each["model"] for each in gain["models"]] == left
+        assert gain["kept"] == left[-1]
+        assert "diverged" in gain["sentence"]
 
 
 async def test_a_small_site_skips_rounds_of_a_secure_sum_and_is_compared_on_four_records(run):

@@ -98,13 +98,15 @@ class LocalPass:
 
     async def _personalize(self, stage: Stage) -> Choice:
         start = SiteAdapter(*await asyncio.to_thread(read_result, self._received, self._context.spec))
-        update = await self._train(Kept.HOME, start, stage, "training on at home")
-        if update is None:
-            self._losses[0.0] = await self._validation_losses(self._received) if self._compares else ()
+        try:
+            update = await self._train(Kept.HOME, start, stage, "training on at home")
+            for fraction in FRACTIONS if self._context.loaded.num_test_examples else ():
+                located = await self._store(Kept.HOME, start, update, fraction) if fraction else self._received
+                self._losses[fraction] = await self._validation_losses(located)
+        except TaskFailed as error:
+            self._drop_diverged(Kept.HOME, error)
+            self._losses = {0.0: await self._validation_losses(self._received) if self._compares else ()}
             return Choice(Kept.TOGETHER)
-        for fraction in FRACTIONS if self._context.loaded.num_test_examples else ():
-            located = await self._store(Kept.HOME, start, update, fraction) if fraction else self._received
-            self._losses[fraction] = await self._validation_losses(located)
         choice = choose_by_loss(self._losses)
         await self._store(Kept.HOME, start, update, choice.fraction)
         return choice
@@ -117,26 +119,30 @@ class LocalPass:
         whole = self._received.remainder.global_rank if self._received.remainder else rank
         start = await asyncio.to_thread(untrained, self._context.spec, rank=rank, global_rank=whole)
         self._located[BASE] = await self._candidates.store(BASE, replace(start, remainder={}))
-        update = await self._train(Kept.ALONE, start, stage, "training alone, to compare") if stage else None
-        if update is None:
+        if stage is None:
+            return choice
+        try:
+            update = await self._train(Kept.ALONE, start, stage, "training alone, to compare")
+            losses = await self._validation_losses(await self._store(Kept.ALONE, start, update, 1.0))
+        except TaskFailed as error:
+            self._drop_diverged(Kept.ALONE, error)
             return choice
         self._notes.append(report.FEWER_PASSES)
         if self._context.past.federation.is_warm:
             self._notes.append(report.WARM_START)
-        located = await self._store(Kept.ALONE, start, update, 1.0)
-        return choose_by_loss(self._losses, await self._validation_losses(located))
+        return choose_by_loss(self._losses, losses)
 
-    async def _train(self, name: Kept, start: SiteAdapter, stage: Stage, phase: str) -> Adapter | None:
-        """Return the update, or None if training has diverged."""
+    async def _train(self, name: Kept, start: SiteAdapter, stage: Stage, phase: str) -> Adapter:
         if not self._candidates.is_trained(name, stage):
             self._progress.begin(phase, [stage.plan.local_steps])
-        try:
-            return await self._candidates.train(name, start, stage, lambda step: self._progress.at(0, step))
-        except TaskFailed as error:
-            if error.word != "diverged":
-                raise
+        return await self._candidates.train(name, start, stage, lambda step: self._progress.at(0, step))
+
+    def _drop_diverged(self, name: Kept, error: TaskFailed) -> None:
+        """Leave out a candidate whose training or validation loss is not finite. Raises any other error again."""
+        if error.word != "diverged":
+            raise error
+        self._located.pop(name, None)
         self._notes.append(f"The training of the {TITLES[name].lower()} diverged.")
-        return None
 
     async def _store(self, name: Kept, start: SiteAdapter, update: Adapter, fraction: float) -> Evaluate:
         candidate = await asyncio.to_thread(interpolated, start, update, fraction)
