@@ -150,6 +150,7 @@ class Evaluate:
     wants_sums: bool = False  # request Evaluated.sums
     quantities: tuple[str, ...] = ()  # the offered ones; those that are sums over examples take a pass of their own
     part: str = ""  # VALIDATION, TEST or UNDIVIDED: request a language model's `losses` and `outcomes` on that part
+    is_base: bool = False  # with `part`: use the checkpoint's own modules_to_save, and none of the slice
 
 
 @dataclass(frozen=True)

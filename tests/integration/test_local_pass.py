@@ -162,6 +162,20 @@ async def test_a_candidate_without_a_finite_validation_loss_is_left_out(run):
         assert "diverged" in gain["sentence"]
 
 
+async def test_the_table_scores_the_base_model_with_its_own_output_layer(run):
+    weights = Path("model/model.safetensors")
+    tensors = load(await asyncio.to_thread(weights.read_bytes))
+    tensors["lm_head.weight"] = 30 * tensors["lm_head.weight"]  # unlike a newly drawn one
+    await asyncio.to_thread(weights.write_bytes, save(tensors, {"format": "pt"}))
+    await personalized_site(run, 'adapter.modules_to_save=["lm_head"]')
+    gain = json.loads((await run("personalize", "a", "--format=json")).out)
+    losses = {each["model"]: each["loss"] for each in gain["models"]}
+    predicted = await run("predict", "a", "a-test.jsonl", "--compare", "--format=json", "--max-new-tokens=4")
+    compared = json.loads(predicted.out)["comparison"]
+    assert losses["base"] == pytest.approx(compared["base"]["loss"], rel=0.1)
+    assert losses[gain["kept"]] == pytest.approx(compared["adapter"]["loss"], rel=0.03)
+
+
 async def test_a_small_site_skips_rounds_of_a_secure_sum_and_is_compared_on_four_records(run):
     short = ("rounds.min_records=0", "rounds.overhead_share=0.9", "rounds.evaluate_every=0", "rounds.min_clients=4")
     config = await initialized(

@@ -453,6 +453,7 @@ class _Trainer:
             outcomes_by,
         )
         from raflora.worker.trainer.measuring.held_out import held_out_scores  # noqa: PLC0415
+        from raflora.worker.trainer.modes import adapters_off  # noqa: PLC0415
 
         session = self._load_slice(request)
         tests = TestData(session.data, session.preparation, session.config.data, session.seed)
@@ -463,7 +464,8 @@ class _Trainer:
             limit = micro_batch if session.evaluating.at_most else session.config.batch_size
             pace = EvaluationOptions(limit, progress, self._group or SINGLE_PROCESS)
             if request.part:
-                return held_out_scores(request, session.model, tests, pace)
+                with adapters_off(session.model.live, with_saved=True) if request.is_base else nullcontext():
+                    return held_out_scores(request, session.model, tests, pace)
             if request.by_record:
                 return outcomes_by(request.plan, session.model, tests, pace)
             if request.counting is not None or request.wants_sums:

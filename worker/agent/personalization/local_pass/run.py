@@ -118,7 +118,7 @@ class LocalPass:
         rank = self._received.lora_rank
         whole = self._received.remainder.global_rank if self._received.remainder else rank
         start = await asyncio.to_thread(untrained, self._context.spec, rank=rank, global_rank=whole)
-        self._located[BASE] = await self._candidates.store(BASE, replace(start, remainder={}))
+        self._located[BASE] = replace(await self._candidates.store(BASE, replace(start, remainder={})), is_base=True)
         if stage is None:
             return choice
         try:
