@@ -253,8 +253,8 @@ class RoundsConfig(Section):
     `raflora init` writes 256 for language models."""
     skip_small_sites: bool = False
     """With `passes`, let a small site train in only some rounds, with the same passes and share of the weight, so that
-    the rounds can be shorter. Under secure aggregation, a sum may then have only `min_organisations` members, so that
-    one dropout repeats the round, and all workers need 0.8.0.
+    the rounds can be shorter. A round may then have only two sites. Under secure aggregation, a sum keeps
+    `min_organisations` members, so that one dropout repeats the round, and all workers need 0.8.0.
     `raflora init` sets it for language models."""
     adapt_to_size: bool = False
     """With `passes`, let sites that have fewer than 768 records in all use drift correction in place of server

@@ -41,7 +41,6 @@ from raflora.cli.support.roles import settings_of
 from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError, ProxyFailed
 from raflora.common.modes import Protection, TrainedParts
-from raflora.common.recipe.defaults import BY_TASK
 from raflora.common.settings import read_toml
 from raflora.common.system.durable import write_durably
 from raflora.common.system.environment import current_environment
@@ -248,8 +247,7 @@ def _outdated_by(rows: Sequence[Row], draft: WorkerConfig, inherited: Collection
 async def show_data(data: Path, model: ModelRequest, set_: Sequence[str]) -> None:
     """Print what joining a federation with this model would show of the data, and keep nothing. Raises ConfigError."""
     set_up_logs("text", "warning")
-    usual = BY_TASK[model.task]
-    handshake = HandshakeResult(protocol=0, federation="", model=model, batch_size=usual.batch_size)
+    handshake = HandshakeResult.by_default(model)
     with TemporaryDirectory() as scratch, _temporary_copy(Path(scratch), "."):
         given = {"data.train": str(data), "model.path": model.base_model, "state_dir": scratch}
         settings = _parsed(set_) | {key: _toml_string(value) for key, value in given.items()}

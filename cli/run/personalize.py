@@ -19,6 +19,7 @@ from raflora.worker.agent.personalization.export import HOME
 from raflora.worker.agent.personalization.gain import table_lines
 from raflora.worker.agent.personalization.on_demand import apply_opt_outs, request_personalization
 from raflora.worker.agent.personalization.progress import PersonalizationProgress, phase_name
+from raflora.worker.agent.stored_texts import PAGE_FILE
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.config import WorkerConfig
 
@@ -37,8 +38,8 @@ async def personalize(
 ) -> None:
     """Train a personalized adapter and measure the site's gain.
 
-    Fine-tunes the global adapter on this site's data: a language model for one pass. For a classifier, also tries the
-    global adapter with this site's class prior. Then trains a local-only baseline, and compares them by the
+    Fine-tunes the global adapter on this site's data: a language model for one or two passes. For a classifier, also
+    tries the global adapter with this site's class prior. Then trains a local-only baseline, and compares them by the
     federation's metric. A running worker does this between rounds. A finished result is only printed.
     Nothing leaves the site. After Ctrl-C, run the same command to resume.
     """
@@ -47,7 +48,11 @@ async def personalize(
     set_up_logs("text", "warning")
     settings = None if state else _checked(site_settings_of(config, set_))
     folder = existing_folder("state_dir", settings.state_dir if settings else state or Path(), config)
-    if settings is None and (beside := settings_beside(folder)):
+    if settings is None and set_:
+        settings = settings_beside(folder, set_)
+        if settings is None:
+            raise ConfigError(f"--set: there is no {folder.name}.toml beside {folder}; pass the settings with --config")
+    elif settings is None and (beside := settings_beside(folder)):
         apply_opt_outs(folder, beside.data)
     try:
         with _Screen() as screen:
@@ -60,6 +65,8 @@ async def personalize(
     else:
         print(*table_lines(gain), gain.sentence, sep="\n")
         print(f"Personalized adapter (PEFT format, stays at this site): {plain(str(folder / HOME))}")
+        if gain.models and (page := folder / PAGE_FILE).exists():
+            print(f"The models' answers, to mark as right or wrong: {plain(str(page))}")
 
 
 class _Screen(LiveScreen):

@@ -48,12 +48,12 @@ def site_settings_of(path: Path | None, overrides: Iterable[str] = ()) -> Worker
         return settings_of(WorkerConfig, path, overrides=(*given, f'trainer.script="{YOUR_SCRIPT}"'))
 
 
-def settings_beside(state_dir: Path) -> WorkerConfig | None:
+def settings_beside(state_dir: Path, overrides: tuple[str, ...] = ()) -> WorkerConfig | None:
     """Return the settings that joining wrote beside a state folder, if they are there. Raises ConfigError."""
     file = state_dir.parent / f"{state_dir.name}.toml"
     if not file.is_file() or Path(str(read_toml(file).get("state_dir", ""))).name != state_dir.name:
         return None
-    return site_settings_of(file)
+    return site_settings_of(file, overrides)
 
 
 def existing_folder(key: str, named: Path, path: Path | None) -> Path:

@@ -10,9 +10,8 @@ from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Client, Profile, Rules, State
 
-_FEWEST = (
-    3  # organizations in a round; with two, each could derive the other's update, and no median limits a faulty one
-)
+_FEWEST = 2  # organizations in a round, so that none determines the next adapter alone
+_FEWEST_MASKED = 3  # with two, each could derive the other's update from the sum
 
 
 def blocks_of(profile: Profile, rules: Rules, training: Training) -> int:
@@ -26,7 +25,7 @@ def may_skip(rules: Rules, training: Training, clients: Sequence[Client]) -> set
     """Return the smallest clients, without which a round still has its quorum, enough organizations and all ranks."""
     if not (rules.planning and rules.planning.skips_small_sites) or rules.fraction < 1:
         return set()
-    fewest = max(_FEWEST, rules.min_organisations)
+    fewest = max(_FEWEST_MASKED, rules.min_organisations) if rules.masks_updates else _FEWEST
     rank = shared_rank(rules, clients) if rules.masks_updates else 0
     by_size = sorted(clients, key=lambda client: (-client.profile.num_examples, client.client_id))
     organizations: set[str] = set()

@@ -39,7 +39,7 @@ _ALARMS = (leakage.Verdict.LEAKS, leakage.Verdict.REVIEW)
 _AUDIT_EXPORT = "`raflora audit --config FILE --adapter FOLDER`"
 _SITE_MODELS = (
     "These scores are the global adapter's, which can be worse for a site than training alone. "
-    "A site gets its own model with `raflora personalize STATE_DIR`."
+    "`raflora personalize STATE_DIR` shows a site's own model, and trains it if needed."
 )
 
 _findings_from = lru_cache(maxsize=4)(leakage.findings_from)  # a status is built often
@@ -101,17 +101,19 @@ def _gain_sentences(state: State) -> Iterator[str]:
         sites.setdefault(f"{outcome} with the {adapter} adapter", set()).add(name)
     if parts := [f"{words} at {named_sites(state, frozenset(sites[words]))}" for words in sorted(sites)]:
         silent = any(client.gain is None for client in state.clients.values() if client.rounds_contributed)
-        others = " No other site has reported." if silent else ""
+        others = " No other site has reported a comparison." if silent else ""
+        paid_off = sum(gain.is_clear and gain.difference > 0 for gain in state.reported_gains.values())
+        yield f"By the score, joining clearly paid off at {paid_off} of {len(state.reported_gains)} reporting sites."
         yield f"Compared with local-only training when each site last finished: {'; '.join(parts)}.{others}"
     by_loss = {
         name: each.has_lower_loss for name, each in state.reported_gains.items() if each.has_lower_loss is not None
     }
     if by_loss:
         without = frozenset(name for name, is_lower in by_loss.items() if not is_lower)
-        where = f", but not at {named_sites(state, without)}" if without else ""
+        rest = f" The loss is higher or too close to tell at {named_sites(state, without)}." if without else ""
         count = len(by_loss) - len(without)
+        yield f"By the test loss, joining clearly paid off at {count} of {len(by_loss)} reporting sites.{rest}"
         yield "A personalized adapter has had one more pass than the local-only one."
-        yield f"By the test loss instead, joining clearly paid off at {count} of {len(by_loss)} reporting sites{where}."
 
 
 def _with_participation(quality: Answer, state: State, manifest: Manifest, score: MainScore | None) -> Answer:

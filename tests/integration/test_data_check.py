@@ -106,3 +106,12 @@ def test_a_killed_process_group_leaves_no_copy(tmp_path):
 async def test_a_check_that_cannot_be_made_says_why(tmp_path, changes, told):
     with pytest.raises(ConfigError, match=told):
         await doctor(checked=replace(DataOptions(tmp_path, "model"), **changes))
+
+
+@pytest.mark.search
+async def test_a_language_model_needs_seven_held_out_records_for_a_comparison(tmp_path, capsys):
+    model = str(tiny_llama(tmp_path / "model"))
+    data = tmp_path / "answers.jsonl"
+    data.write_text("".join(json.dumps({"prompt": f"{n} apples?", "response": f"{n}."}) + "\n" for n in range(20)))
+    await doctor(checked=DataOptions(data, model))
+    assert "a comparison with training alone needs more than 6 test records" in capsys.readouterr().out

@@ -140,7 +140,7 @@ async def test_each_site_gets_one_model_from_the_best_round_and_a_table(run):
     limited = (await run("personalize", "b")).out
     assert "only 1 of its 24 steps" in limited
     assert "Local-only adapter" not in limited
-    unlimited = (await run("personalize", "--config", "b.toml", "--set", "max_personalization_seconds=0")).out
+    unlimited = (await run("personalize", "b", "--set", "max_personalization_seconds=0")).out
     assert "Local-only adapter" in unlimited
 
 
@@ -238,7 +238,7 @@ async def test_a_restart_keeps_and_reports_the_comparison_of_a_site_with_a_small
         small = await joined(run, "a", 48, "policy.may_send_gain=true", "compared_prompts=0", held_out=0)
         assert "training alone needs more than 6 test records" in " ".join("".join(capsys.readouterr()).split())
         await asyncio.gather(work(small), work(await joined(run, "b", 48, "home=off", "compared_prompts=0")))
-        assert "Set data.test to more than 10" in (await run("personalize", "a")).out
+        assert "Set data.test to more than 6 " in (await run("personalize", "a")).out
         compared = (await run("personalize", "--config", "a.toml", "--set", "data.test=b-test.jsonl")).out
         assert "Local-only adapter" in compared
         await work(small.model_copy(update={"data": small.data.model_copy(update={"test": test_file})}))

@@ -117,6 +117,19 @@ def test_the_interval_of_losses_is_students(count):
     assert mean_difference(values.tolist(), [0.0] * count).give_or_take == pytest.approx(expected, rel=0.01)
 
 
+@pytest.mark.parametrize(("records", "wins", "verdict"), [(6, 3, "too close to tell"), (12, 7, "clearly better")])
+def test_a_few_more_right_answers_are_no_clear_gain(records, wins, verdict):
+    def scores(right):
+        outcomes = (1.0,) * right + (0.0,) * (records - right)
+        return Evaluated(records, {}, outcomes, metric="exact_match", losses=(2.0,) * records)
+
+    found = {Kept.ALONE: scores(2), Kept.TOGETHER: scores(2), Kept.HOME: scores(2 + wins)}
+    gain = gain_of(Choice(Kept.HOME), found, records + 4, ())
+    is_clear = stats.binomtest(wins, wins).pvalue < 0.05
+    assert f"alone ({verdict})" in gain.sentence
+    assert (gain.home - gain.alone > gain.give_or_take) == is_clear
+
+
 def test_a_missing_baseline_is_no_zero_and_word_overlap_no_percentage():
     found = Evaluated(12, {"score_by_chance": 0.5}, (0.4,) * 12, metric="rouge_l", losses=(2.0,) * 12)
     gain = gain_of(Choice(Kept.HOME), {Kept.TOGETHER: found, Kept.HOME: found}, 18, ())

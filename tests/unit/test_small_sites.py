@@ -27,7 +27,7 @@ def test_a_small_site_keeps_its_passes_and_its_share_without_setting_the_rounds(
     assert federation().until().state.round == 6
     run = federation(skip_small_sites=True).until()
     state = run.state
-    assert (state.round, len(weights_of(state, "d")), len(weights_of(state, "e"))) == (60, 15, 6)
+    assert (state.round, len(weights_of(state, "d")), len(weights_of(state, "e"))) == (90, 15, 6)
     assert {name: sum(weights_of(state, name)) / state.round for name in SIZES} == pytest.approx(SIZES)
     trained = [max(end for (own, _), end in run.positions.items() if own == name) for name in SIZES]
     sites = participation_in(state, run.manifest, state.round)
@@ -35,6 +35,18 @@ def test_a_small_site_keeps_its_passes_and_its_share_without_setting_the_rounds(
     assert [each.passes for each in sites] == pytest.approx(trained)
     assert not missing_from_training(state, sites, state.round)
     assert state_of(snapshot_of(state)) == state
+
+
+def test_the_smallest_of_three_sites_skips_rounds_unless_a_secure_sum_needs_it():
+    sizes = {"a": 1920, "b": 960, "c": 175}
+    assert federation(sizes).until().state.round == 15
+    run = federation(sizes, skip_small_sites=True)
+    masked = replace(run.state.known_rules, masks_updates=True, min_organisations=3)
+    assert not may_skip(masked, run.state.training, run.state.training_clients)
+    state = run.until().state
+    assert (state.round, len(weights_of(state, "c"))) == (90, 15)
+    assert {name: sum(weights_of(state, name)) / state.round for name in sizes} == pytest.approx(sizes)
+    assert min(len(record.contributions) for record in state.history) == 2
 
 
 def test_a_small_site_that_joins_late_does_not_train_in_every_round():

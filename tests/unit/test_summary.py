@@ -288,9 +288,10 @@ def test_planned_rounds_are_compared_with_round_0_and_not_with_the_short_round_1
 def test_the_summary_says_where_joining_paid_off_and_with_which_adapter():
     reports = ReportGain("ada", Gain(1, 0.93, 1, 0.17, "home")), ReportGain("bob", Gain(0.5, 0.9, 0.8, 0.1, "together"))
     state = after(*reports, start=finished("accuracy", 0.5, 0.9))
-    assert summary(state).quality.details[-1] == (
+    assert summary(state).quality.details[-2:] == (
+        "By the score, joining clearly paid off at 1 of 2 reporting sites.",
         "Compared with local-only training when each site last finished: better with the global adapter at bob; "
-        "too close to tell with the personalized adapter at ada. No other site has reported."
+        "too close to tell with the personalized adapter at ada. No other site has reported a comparison.",
     )
     state = after(ReportGain("cem", Gain(0.9, 0.5, 0.6, 0.1, "alone")), start=state)
     assert summary(state).quality.details[-1].endswith("; worse with the personalized adapter at cem.")
@@ -302,7 +303,11 @@ def test_the_summary_counts_only_the_sites_whose_loss_is_clearly_lower():
         return ReportGain(name, Gain(0.5, 0.5, 0.5, 0.1, "home", further=losses))
 
     state = after(report("ada", 0.8), report("bob", 0.95), report("cem", 1.2), start=finished("accuracy", 0.5, 0.9))
-    assert summary(state).quality.details[-1].endswith("paid off at 1 of 3 reporting sites, but not at bob, cem.")
+    assert (
+        summary(state)
+        .quality.details[-2]
+        .endswith("paid off at 1 of 3 reporting sites. The loss is higher or too close to tell at bob, cem.")
+    )
 
 
 def test_a_language_models_last_advice_names_the_sites_own_models():

@@ -12,6 +12,7 @@ from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import SumRequest
+from raflora.common.recipe.defaults import new_defaults
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.reports.quantities import asked_sums
@@ -97,6 +98,12 @@ class HandshakeResult:
     def __post_init__(self) -> None:
         object.__setattr__(self, "initial_adapter_digest", printable(self.initial_adapter_digest))
         object.__setattr__(self, "software_version", printable(self.software_version))
+
+    @classmethod
+    def by_default(cls, model: ModelRequest) -> "HandshakeResult":
+        """Return what a check of the data assumes without a coordinator: the defaults of `raflora init`."""
+        usual = new_defaults(model.task)
+        return cls(0, "", model, usual.batch_size, uses_adapter_muon=usual.optimizer == "muon")
 
     @property
     def protection(self) -> Protection:

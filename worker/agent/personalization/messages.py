@@ -1,5 +1,6 @@
 """One-sentence summaries of a site's gain over local-only training, or of why the gain cannot be measured."""
 
+import re
 from collections.abc import Sequence
 
 from raflora.worker.agent.messages import printable
@@ -22,7 +23,7 @@ CUSTOM_SCRIPT_HINT = (
 _NO_COMPARISON = "Cannot compare with local-only training: "
 _MORE_RECORDS = " More test records would help (data.test, or your script's evaluation data)."
 _NEW_RECORDS = (
-    f" Set data.test to more than {FEW_RECORDS} new records (or give them to your script), "
+    " Set data.test to more than {} new records (or give them to your script), "
     "and run `raflora personalize --config FILE`."
 )
 _MAX_NAMED_CLASSES = 10
@@ -43,12 +44,8 @@ def gain_sentence(outcomes: Outcomes) -> str:
     count = len(outcomes.home)
     if outcomes.untold:
         return f"{_NO_COMPARISON}{outcomes.untold}."
-    if not count:
-        return f"{_NO_COMPARISON}there is no test split; set data.test or data.holdout."
     if not outcomes.tell_something:
-        why = "all of one class" if outcomes.num_classes == 1 else "too few"
-        records = "1 test record is" if count == 1 else f"{count} test records are"
-        return f"{_NO_COMPARISON}your {records} {why}.{_NEW_RECORDS * (count <= FEW_RECORDS)}"
+        return no_comparison(count, FEW_RECORDS, "all of one class" if outcomes.num_classes == 1 else "too few")
     kept = choose(outcomes)
     name, scores = _compared(outcomes)
     if not outcomes.alone:
@@ -60,6 +57,14 @@ def gain_sentence(outcomes: Outcomes) -> str:
     if not is_clear:
         ending += _MORE_RECORDS
     return f"On your {count} test records: {_comparison(outcomes)}.{ending}"
+
+
+def no_comparison(count: int, few: int, why: str = "too few") -> str:
+    """Say why so many test records give no comparison, which needs more than `few`."""
+    if not count:
+        return f"{_NO_COMPARISON}there is no test split; set data.test or data.holdout."
+    records = "1 test record is" if count == 1 else f"{count} test records are"
+    return f"{_NO_COMPARISON}your {records} {why}.{_NEW_RECORDS.format(few) * (count <= few)}"
 
 
 def lacking_classes_note(kept: Adapter, labels: Sequence[str], class_counts: Sequence[int]) -> str:
@@ -99,7 +104,8 @@ def metric_name(metric: str) -> str:
 def reason_in(sentence: str) -> str:
     """Extract the reason from a gain sentence that contains no result."""
     stored_by_0_3_0 = "What the federation gained you cannot be told: "
-    return sentence.removeprefix(_NO_COMPARISON).removeprefix(stored_by_0_3_0).replace(_NEW_RECORDS, "")
+    advice = r"\d+".join(map(re.escape, _NEW_RECORDS.split("{}")))
+    return re.sub(advice, "", sentence.removeprefix(_NO_COMPARISON).removeprefix(stored_by_0_3_0))
 
 
 def first_sentence(outcomes: Outcomes) -> str:

@@ -16,6 +16,7 @@ from statistics import stdev
 FEW_RECORDS = 10  # with this many test records or fewer, no comparison is made
 _FEW_LOSSES = 6  # the same for a language model, which chooses by three of seven and compares its loss on four
 MIN_CLEAR_VALUES = 4  # `mean_difference` of fewer is never clear
+PSEUDO_RECORDS = 2  # that `difference` adds
 _QUANTILE = 1.96  # normal quantile for a 95% confidence interval
 _LOST_DEGREES = 2.5  # widens the normal interval to within 1 % of Student's, from four values on
 
@@ -102,9 +103,9 @@ def difference(outcomes: Sequence[float], than: Sequence[float], record_weight: 
     """
     pairs = [one - other for one, other in zip(outcomes, than, strict=True)]
     largest = max(max(map(abs, pairs), default=0.0) or 1.0, record_weight)
-    count = len(pairs) + 2
+    count = len(pairs) + PSEUDO_RECORDS
     total = math.fsum(pairs)
-    squares = math.fsum(pair * pair for pair in pairs) + 2 * largest**2
+    squares = math.fsum(pair * pair for pair in pairs) + PSEUDO_RECORDS * largest**2
     variance = squares / count - (total / count) ** 2
     return Difference(total / max(1, len(pairs)), _QUANTILE * math.sqrt(variance / count))
 

@@ -7,27 +7,38 @@ from raflora.common.telemetry.metric_names import CHANCE
 from raflora.common.text.durations import approximate_duration
 from raflora.worker.agent.personalization.gain import TITLES, Gain, ModelScore, score_text, score_title
 from raflora.worker.agent.personalization.local_pass.plan import Choice
-from raflora.worker.agent.personalization.messages import gain_sentence
+from raflora.worker.agent.personalization.messages import no_comparison
 from raflora.worker.agent.personalization.recipe import Stage
+from raflora.worker.agent.personalization.selection import (
+    PSEUDO_RECORDS,
+    Difference,
+    difference,
+    mean_difference,
+    share,
+    too_few_to_compare,
+)
 from raflora.worker.agent.personalization.selection import Adapter as Kept
-from raflora.worker.agent.personalization.selection import Difference, Outcomes, difference, mean_difference, share
 from raflora.worker.trainer_protocol import UNFINISHED, Evaluated
 
 _LIMIT = "max_personalization_seconds"
 SHORTENED = f"The local pass took only {{}} of its {{}} steps, because of {_LIMIT}."
 FEWER_PASSES = "The personalized adapter has had one more pass over your records than the local-only one."
 WARM_START = "The gain includes the federation's warm start, since the local-only adapter started from the base model."
-NO_TIME = f"The local-only baseline did not fit into {_LIMIT}, so the gain over training alone is not known."
+NO_TIME = (
+    f"The local-only baseline did not fit into {_LIMIT}, so the gain over training alone is not known. "
+    f"To add it, run `raflora personalize STATE_DIR --set {_LIMIT}=0` after the worker has exited."
+)
 
 
-def time_sentence(own: Stage, alone: Stage | None, seconds_per_step: float) -> str:
-    """Say how long the training will take, at the speed of the federation's rounds."""
+def time_sentence(own: Stage, alone: Stage | None, seconds_per_step: float, *, is_cut: bool) -> str:
+    """Say how long the training will take at the speed of the federation's rounds, and whether the limit cuts it."""
     first = own.plan.local_steps * seconds_per_step
     words = f"Your model takes about {approximate_duration(first)} of training"
     if alone is not None:
         total = first + alone.plan.local_steps * seconds_per_step
         words += f", or {approximate_duration(total)} in all with the local-only baseline"
-    return f"{words}. Scoring takes extra time. To limit the training, set {_LIMIT}."
+    limit = "The local-only baseline is left out because of" if is_cut else "To limit the training, set"
+    return f"{words}. Scoring takes extra time. {limit} {_LIMIT}."
 
 
 def ready_sentence(choice: Choice) -> str:
@@ -39,7 +50,8 @@ def gain_of(choice: Choice, scores: Mapping[str, Evaluated], num_held_out: int, 
     """Return the gain from each model's scores on the test records. There are none if too few are held out."""
     kept = f"This site keeps the {TITLES[choice.kept].lower()}."
     if not scores:
-        return Gain(" ".join([gain_sentence(Outcomes((), (), (0.0,) * num_held_out)), *notes, kept]), choice.kept)
+        reason = no_comparison(num_held_out, too_few_to_compare(has_local_pass=True))
+        return Gain(" ".join([reason, *notes, kept]), choice.kept)
     home = scores.get(Kept.HOME, scores[Kept.TOGETHER])
     joined = scores[Kept.TOGETHER] if choice.kept is Kept.TOGETHER else home
     gain = Gain(
@@ -57,7 +69,7 @@ def gain_of(choice: Choice, scores: Mapping[str, Evaluated], num_held_out: int, 
         alone=share(alone.outcomes),
         together=share(scores[Kept.TOGETHER].outcomes),
         home=share(home.outcomes),
-        give_or_take=min(1.0, difference(joined.outcomes, than=alone.outcomes).give_or_take),
+        give_or_take=min(1.0, _score_lead(joined, alone).give_or_take),
         loss_give_or_take=mean_difference(joined.losses, than=alone.losses).give_or_take,
     )
 
@@ -72,12 +84,19 @@ def _comparison(joined: Evaluated, alone: Evaluated | None) -> str:
     score = score_text(metric, share(joined.outcomes))
     if alone is None:
         return f"{records}, your model has {score} {score_title(metric)} and a loss of {share(joined.losses):.3f}."
-    by_score = _verdict(difference(joined.outcomes, than=alone.outcomes))
+    by_score = _verdict(_score_lead(joined, alone))
     by_loss = _verdict(mean_difference(alone.losses, than=joined.losses))
     return (
         f"{records}, joining gives {score} {score_title(metric)} against {score_text(metric, share(alone.outcomes))} "
         f"alone ({by_score}), and a loss of {share(joined.losses):.3f} against {share(alone.losses):.3f} ({by_loss})."
     )
+
+
+def _score_lead(joined: Evaluated, alone: Evaluated) -> Difference:
+    """Return the lead with a margin that covers its whole interval, which on a few records is centered nearer to 0."""
+    lead = difference(joined.outcomes, than=alone.outcomes)
+    shift = abs(lead.mean) * PSEUDO_RECORDS / (len(joined.outcomes) + PSEUDO_RECORDS)
+    return replace(lead, give_or_take=lead.give_or_take + shift)
 
 
 def _verdict(lead: Difference) -> str:

@@ -59,7 +59,8 @@ class LocalPass:
 
     async def _run(self) -> Gain:
         own, alone = self._stages()
-        self._progress.answer(report.time_sentence(own, alone, self._context.seconds_per_step))
+        is_cut = self._compares and alone is None
+        self._progress.answer(report.time_sentence(own, alone, self._context.seconds_per_step, is_cut=is_cut))
         choice = await self._personalize(own)
         ready = report.ready_sentence(choice)
         await asyncio.to_thread(self._export, choice.kept, ready)
