@@ -12,6 +12,7 @@ every second one, including the smallest, has an eighth of the global rank. Ever
 
 The last two take the words of data_sizes.py, such as `secure` or `rounds.overhead_share=0.1`.
 With the control `full-ranks`, every site has the global rank.
+With `same-rate`, a long local pass keeps the rounds' rate.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 
@@ -121,7 +122,10 @@ def _federated(bed: Testbed, kind: str, words: Sequence[str]) -> dict[str, Any]:
     sites = {}
     for site in bed.sites:
         rounds = rounds_of(finished, site)
-        stage = plan_for(rounds if kind == "default" else [default.plan(1, "")], site.num_examples).own
+        plans = rounds if kind == "default" else [default.plan(1, "")]
+        stage = plan_for(plans, site.num_examples).own
+        if "same-rate" in words:
+            stage = replace(stage, plan=replace(stage.plan, learning_rate=max(each.learning_rate for each in plans)))
         got = handout.for_rank(site.rank)
         received = SiteAdapter(got.adapter, got.remainder)
         few = site.validation[: max(_MIN_CHOOSING, ceil(_CHOOSING_SHARE * site.num_examples))]
