@@ -11,8 +11,12 @@ every second one, including the smallest, has an eighth of the global rank. Ever
   fedavg RATE       the mean of factors at the smallest rank, then the same local pass
 
 The last two take the words of data_sizes.py, such as `secure` or `rounds.overhead_share=0.1`.
-With the control `full-ranks`, every site has the global rank.
-With `same-rate`, a long local pass keeps the rounds' rate.
+They also take these:
+
+  with-baseline     each site also trains its local-only baseline, and keeps it if it is clearly better, like a worker
+  full-ranks        a control in which every site has the global rank
+  raised-rate       a control in which a long local pass has a higher rate, like a long baseline
+
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 
@@ -45,7 +49,15 @@ from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.data.population import SimulatedClient, pooled_client
 from raflora.simulation.engine.local_pass import SimulatedSite
 from raflora.simulation.engine.personalization import rounds_of
-from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter, local_steps, plan_for, untrained
+from raflora.worker.agent.personalization.local_pass.plan import (
+    SiteAdapter,
+    local_steps,
+    long_run_factor,
+    plan_for,
+    untrained,
+)
+from raflora.worker.agent.personalization.recipe import Stage
+from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.trainer.quiet import silence_libraries
 
 _SIZE_RATIO = 10
@@ -122,24 +134,29 @@ def _federated(bed: Testbed, kind: str, words: Sequence[str]) -> dict[str, Any]:
     sites = {}
     for site in bed.sites:
         rounds = rounds_of(finished, site)
-        plans = rounds if kind == "default" else [default.plan(1, "")]
-        stage = plan_for(plans, site.num_examples).own
-        if "same-rate" in words:
-            stage = replace(stage, plan=replace(stage.plan, learning_rate=max(each.learning_rate for each in plans)))
+        planned = plan_for(rounds if kind == "default" else [default.plan(1, "")], site.num_examples)
+        stage = _with_raised_rate(planned.own) if "raised-rate" in words else planned.own
+        baseline = planned.alone if "with-baseline" in words else None
         got = handout.for_rank(site.rank)
         received = SiteAdapter(got.adapter, got.remainder)
         few = site.validation[: max(_MIN_CHOOSING, ceil(_CHOOSING_SHARE * site.num_examples))]
         choosing = replace(site, validation=few)
-        choice, found = SimulatedSite(bed.work, choosing).personalize(received, stage, None)
+        choice, found = SimulatedSite(bed.work, choosing).personalize(received, stage, baseline)
         sites[site.client_id] = {
             **_figures(bed, site, found[choice.kept]),
             "global": _figures(bed, site, received),
+            **({"baseline": _figures(bed, site, found[Kept.ALONE])} if Kept.ALONE in found else {}),
             "kept": choice.kept,
             "fraction": choice.fraction,
             "federated_steps": sum(plan.local_steps for plan in rounds),
             "pass_steps": stage.plan.local_steps,
         }
     return {"rounds": finished.checkpoint.state.round, "sites": sites}
+
+
+def _with_raised_rate(stage: Stage) -> Stage:
+    plan = stage.plan
+    return replace(stage, plan=replace(plan, learning_rate=plan.learning_rate * long_run_factor(plan.local_steps)))
 
 
 def _widened(bed: Testbed, adapter: Adapter) -> Adapter:

@@ -23,7 +23,7 @@ _USUAL_FRACTION = 0.75  # the whole way overfits where the sites share a task, a
 _MIN_CHOOSING = 3  # fewer records give no usable standard error
 _MIN_STEPS = 128  # a small site has had little weight in the global adapter, and needs more than one short pass
 _MAX_PASSES = 2
-_MAX_RATE_FACTOR = 3.0  # a long run needs twice the rate at the global rank, and four times at an eighth of it
+_MAX_RATE_FACTOR = 3.0  # between the best factors of a site at the global rank and of one at an eighth of it
 
 
 @dataclass(frozen=True)
@@ -66,10 +66,13 @@ def plan_for(rounds: Sequence[TrainingPlan], num_examples: int, max_pass_steps: 
     task = replace(rounds[-1], seed=0, part_number=0)
     steps = max(1, int(min(local_steps(num_examples, task.batch_size), max_pass_steps)))
     repeated = max(0, steps - ceil(num_examples / task.batch_size))  # without these, the baseline would lag further
-    return LocalPlan(
-        own=_stage(task, rate, steps),
-        alone=_stage(task, rate, max(steps, repeated + sum(plan.local_steps for plan in rounds))),
-    )
+    alone = max(steps, repeated + sum(plan.local_steps for plan in rounds))
+    return LocalPlan(own=single_run(task, rate, steps), alone=single_run(task, rate * long_run_factor(alone), alone))
+
+
+def long_run_factor(steps: int) -> float:
+    """Return the factor on the baseline's rate, with which its step stops shrinking with the run's length."""
+    return min(_MAX_RATE_FACTOR, sqrt(max(1.0, steps / _MIN_STEPS)))
 
 
 def local_steps(num_examples: int, batch_size: int) -> int:
@@ -129,11 +132,6 @@ def reconsidered(choice: Choice, num_validation: int, test_losses: Mapping[str, 
         return choice
     is_better = _is_clearly_lower(test_losses[Kept.ALONE], than=test_losses[choice.kept])
     return replace(choice, kept=Kept.ALONE) if is_better else choice
-
-
-def _stage(task: TrainingPlan, rate: float, steps: int) -> Stage:
-    """Return a run whose step stops shrinking with its length (adapter_steps.py), as no merge follows."""
-    return single_run(task, rate * min(_MAX_RATE_FACTOR, sqrt(max(1.0, steps / _MIN_STEPS))), steps)
 
 
 def _is_clearly_lower(losses: Sequence[float], *, than: Sequence[float]) -> bool:
