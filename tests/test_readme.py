@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import fmean
 
 from benchmarks.headline_picture import largest_run, published, right_answers
-from benchmarks.site_model_tables import ALONE, OWN, global_adapter, mean
+from benchmarks.site_model_tables import ALONE, CHAT_MODEL, OWN, global_adapter, mean
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = "docs/explanation/results.md"
@@ -89,6 +89,21 @@ def test_the_table_of_step_weights_has_the_figures_of_its_file():
     ]
     assert [row[1:] for row in table_rows(BENCHMARKS, "Test loss without / with")] == [
         [*cells(*map(global_adapter, pair)), *cells(*pair)] for pair in pairs
+    ]
+
+
+def test_the_table_of_modes_has_the_figures_of_its_file():
+    def cells(setting, row):
+        ratios = [row["sites"][name]["test"] / alone["test"] for name, alone in setting.alone.items()]
+        over_pooled = mean(row["sites"], "test") / mean(setting.best("pooled"), "test")
+        above = f"{sum(ratio > 1.01 for ratio in ratios)} of {len(ratios)}"
+        return [str(row["rounds"]), above, *(f"{each:.2f}" for each in (max(ratios), ratios[-1], over_pooled))]
+
+    assert [row[1:] for row in table_rows(BENCHMARKS, "Pythia-14M's test loss")] == [
+        cells(setting, row)
+        for (model, _, _), setting in reversed(published().items())
+        for arm, row in sorted(setting.arms.items())
+        if model != CHAT_MODEL and arm.startswith("default") and "=" not in arm
     ]
 
 
