@@ -15,7 +15,7 @@ They also take these:
 
   with-baseline     each site also trains its local-only baseline, and keeps it if it is clearly better, like a worker
   full-ranks        a control in which every site has the global rank
-  raised-rate       a control in which a long local pass has a higher rate, like a long baseline
+  raised-rate       a control in which the step of a long local pass does not shrink with its length
 
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
@@ -25,7 +25,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import cycle
-from math import ceil
+from math import ceil, sqrt
 from pathlib import Path
 from statistics import mode
 from tempfile import TemporaryDirectory
@@ -52,7 +52,6 @@ from raflora.simulation.engine.personalization import rounds_of
 from raflora.worker.agent.personalization.local_pass.plan import (
     SiteAdapter,
     local_steps,
-    long_run_factor,
     plan_for,
     untrained,
 )
@@ -64,6 +63,7 @@ _SIZE_RATIO = 10
 _HELD_OUT = {testbed.MODEL: (80, 150), CHAT_MODEL: (20, 100)}  # the most validation and test records of a site
 _CHOOSING_SHARE = 1 / 30  # a site chooses by as few validation records as its default holdout would give it
 _MIN_CHOOSING = 4
+_SHORT_PASS = 128  # steps
 _SAME_PASSES = (f"training.epoch_parts={RECIPE_5.parts}", "splits_epochs=1")  # see _total_steps
 _SETTING = ("model", "source", "records")
 
@@ -156,7 +156,8 @@ def _federated(bed: Testbed, kind: str, words: Sequence[str]) -> dict[str, Any]:
 
 def _with_raised_rate(stage: Stage) -> Stage:
     plan = stage.plan
-    return replace(stage, plan=replace(plan, learning_rate=plan.learning_rate * long_run_factor(plan.local_steps)))
+    factor = sqrt(max(1.0, plan.local_steps / _SHORT_PASS))
+    return replace(stage, plan=replace(plan, learning_rate=plan.learning_rate * factor))
 
 
 def _widened(bed: Testbed, adapter: Adapter) -> Adapter:

@@ -99,9 +99,10 @@ def test_the_table_of_modes_has_the_figures_of_its_file():
         above = f"{sum(ratio > 1.01 for ratio in ratios)} of {len(ratios)}"
         return [str(row["rounds"]), above, *(f"{each:.2f}" for each in (max(ratios), ratios[-1], over_pooled))]
 
-    assert [row[1:] for row in table_rows(BENCHMARKS, "Pythia-14M's test loss")] == [
-        cells(setting, row)
-        for (model, _, _), setting in reversed(published().items())
+    found = table_rows(BENCHMARKS, "Pythia-14M's test loss")
+    assert [[re.findall(r"[\w,-]*\w", label.lower()), *rest] for label, *rest in found] == [
+        [[f"{records:,}", "of", source, *arm.split()[1:]], *cells(setting, row)]
+        for (model, source, records), setting in reversed(published().items())
         for arm, row in sorted(setting.arms.items())
         if model != CHAT_MODEL and arm.startswith("default") and "=" not in arm
     ]

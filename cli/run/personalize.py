@@ -49,9 +49,9 @@ async def personalize(
     settings = None if state else _checked(site_settings_of(config, set_))
     folder = existing_folder("state_dir", settings.state_dir if settings else state or Path(), config)
     if settings is None and set_:
-        settings = settings_beside(folder, set_)
-        if settings is None:
+        if (beside := settings_beside(folder, set_)) is None:
             raise ConfigError(f"--set: there is no {folder.name}.toml beside {folder}; pass the settings with --config")
+        settings = _checked(beside)
     elif settings is None and (beside := settings_beside(folder)):
         apply_opt_outs(folder, beside.data)
     try:

@@ -45,7 +45,7 @@ def test_only_a_small_site_repeats_its_records(records, steps):
     assert plan_for(three_passes_in(9), records).own.plan.local_steps == steps
 
 
-@pytest.mark.parametrize(("records", "steps", "factor"), [(80, 30, 1), (1024, 512, 2), (4096, 1536, 3)])
+@pytest.mark.parametrize(("records", "steps", "factor"), [(1024, 384, 1), (2048, 800, 2), (4096, 1536, 3)])
 def test_only_a_long_baseline_has_a_higher_learning_rate(records, steps, factor):
     plan = plan_for([replace(ROUND, local_steps=steps)], records)
     assert (plan.own.plan.learning_rate, plan.alone.plan.learning_rate) == pytest.approx((1e-3, factor * 1e-3))

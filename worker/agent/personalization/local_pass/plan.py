@@ -5,7 +5,7 @@ The agent, the simulation and the benchmarks execute this plan. docs/decisions/0
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from math import ceil, inf, sqrt
+from math import ceil, inf
 
 import numpy as np
 
@@ -23,6 +23,7 @@ _USUAL_FRACTION = 0.75  # the whole way overfits where the sites share a task, a
 _MIN_CHOOSING = 3  # fewer records give no usable standard error
 _MIN_STEPS = 128  # a small site has had little weight in the global adapter, and needs more than one short pass
 _MAX_PASSES = 2
+_LONG_BASELINE = 400  # steps; beyond these, its rate grows with them, because Muon's step shrinks with their root
 _MAX_RATE_FACTOR = 3.0  # between the best factors of a site at the global rank and of one at an eighth of it
 
 
@@ -67,12 +68,8 @@ def plan_for(rounds: Sequence[TrainingPlan], num_examples: int, max_pass_steps: 
     steps = max(1, int(min(local_steps(num_examples, task.batch_size), max_pass_steps)))
     repeated = max(0, steps - ceil(num_examples / task.batch_size))  # without these, the baseline would lag further
     alone = max(steps, repeated + sum(plan.local_steps for plan in rounds))
-    return LocalPlan(own=single_run(task, rate, steps), alone=single_run(task, rate * long_run_factor(alone), alone))
-
-
-def long_run_factor(steps: int) -> float:
-    """Return the factor on the baseline's rate, with which its step stops shrinking with the run's length."""
-    return min(_MAX_RATE_FACTOR, sqrt(max(1.0, steps / _MIN_STEPS)))
+    factor = min(_MAX_RATE_FACTOR, max(1.0, alone / _LONG_BASELINE))
+    return LocalPlan(own=single_run(task, rate, steps), alone=single_run(task, factor * rate, alone))
 
 
 def local_steps(num_examples: int, batch_size: int) -> int:
