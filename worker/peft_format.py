@@ -5,13 +5,13 @@ This module imports neither torch nor PEFT, so an adapter can be exported where 
 
 import hashlib
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from math import inf, nextafter, sqrt
 from pathlib import Path, PurePath
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 from safetensors import SafetensorError, safe_open
@@ -20,8 +20,12 @@ from safetensors.numpy import load
 from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors
 from raflora.common.lora.tensor_file import TensorFile
+from raflora.common.recipe.adapter_steps import Role
 from raflora.common.system.durable import durable_file, write_durably
+from raflora.common.system.threads import in_threads
 from raflora.common.tasks import task_spec
+
+Conversion: TypeAlias = Callable[[Array, Role], Array]  # of each factor as it is written, so that no copy is kept
 
 CONFIG_FILE = "adapter_config.json"
 WEIGHTS_FILE = "adapter_model.safetensors"
@@ -218,6 +222,7 @@ def write_peft_folder(
     base_model: str,
     task: str,
     modules_to_save: Sequence[str],
+    convert: Conversion | None = None,
 ) -> None:
     """Write a folder that the standard `PeftModel.from_pretrained(base, folder)` loads.
 
@@ -230,17 +235,24 @@ def write_peft_folder(
             f"{folder}: the tensors {orphans[:_SHOWN]} belong to none of modules_to_save {list(modules_to_save)}"
         )
     config = adapter_config(adapter, scaling=scaling, base_model=base_model, task=task, modules_to_save=modules_to_save)
-    write_files(folder, adapter, config)
+    write_files(folder, adapter, config, convert)
 
 
-def write_files(folder: Path, adapter: Adapter, config: Mapping[str, Any]) -> None:
-    """Write the two files of a PEFT folder: the adapter's weights, unchanged, and the given config."""
-    state = {key: np.ascontiguousarray(array, "<f4") for key, array in sorted(to_state(adapter).items())}
+def write_files(folder: Path, adapter: Adapter, config: Mapping[str, Any], convert: Conversion | None = None) -> None:
+    """Write the two files of a PEFT folder: the adapter's weights and the given config."""
+    state = dict(sorted(to_state(adapter).items()))
+    roles = {key_of_lora_A(name): Role.LORA_A for name in adapter.modules}
+    roles |= {key_of_lora_B(name): Role.LORA_B for name in adapter.modules}
+
+    def bytes_of(key: str) -> memoryview:
+        values = convert(state[key], roles[key]) if convert and key in roles else state[key]
+        return np.ascontiguousarray(values, "<f4").data
+
     folder.mkdir(parents=True, exist_ok=True)
     # Each file is replaced atomically, so a reader never sees a partial file.
     with durable_file(folder / WEIGHTS_FILE) as file:
         file.write(_WeightsLayout(state).header)
-        file.writelines(array.data for array in state.values())
+        file.writelines(in_threads(bytes_of, state, num_values=sum(array.size for array in state.values())))
     write_durably(folder / CONFIG_FILE, (json.dumps(config, indent=2) + "\n").encode())
 
 

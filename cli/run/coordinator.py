@@ -17,16 +17,16 @@ from raflora.cli.results.origin import origin_of_published, write_origin
 from raflora.cli.setup.initial_adapter import read_initial_adapter
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import DatabaseAway, NotLeader, TooBusy, Unavailable
-from raflora.common.lora.adapter import Adapter, Array, Factors
-from raflora.common.lora.codec import from_wire, to_wire
+from raflora.common.lora.adapter import Adapter, Array
+from raflora.common.lora.codec import rounded_to
 from raflora.common.lora.target_range import in_target_units
+from raflora.common.recipe.adapter_steps import Role
 from raflora.common.reports.calibration import with_temperature
 from raflora.common.settings import environment_for_restart, failpoints_plan, take_restart_marker
 from raflora.common.system.durable import sweep_parts
 from raflora.common.system.failpoints import arm_as_planned
 from raflora.common.system.memory import freeze_imports, keep_memory_flat
 from raflora.common.system.processes import raise_limit
-from raflora.common.system.threads import in_threads
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.server import run_coordinator
@@ -96,15 +96,11 @@ def _export(folder: Path, published: "PublishedAdapter", asked: Sequence[str] = 
     scaling = manifest.scaling(rank)
     dtype = manifest.adapter.wire_dtype
 
-    def rounded(values: Array, name: str) -> Array:
-        return from_wire(to_wire(values, dtype, name), dtype, name, "the global adapter").reshape(values.shape)
+    def as_sliced(values: Array, role: Role) -> Array:
+        return rounded_to(values / np.float32(scaling) if role is Role.LORA_B and scaling != 1 else values, dtype)
 
-    def rounded_module(name: str) -> tuple[str, Factors]:
-        factors = published.adapter.modules[name]
-        return name, Factors(rounded(factors.lora_A, name), rounded(factors.lora_B / np.float32(scaling), name))
-
-    modules = dict(in_threads(rounded_module, published.adapter.modules, num_values=rank * manifest.spec.per_rank))
-    adapter = Adapter(modules, {name: rounded(values, name) for name, values in published.adapter.tensors.items()})
+    tensors = {name: rounded_to(values, dtype) for name, values in published.adapter.tensors.items()}
+    adapter = Adapter(published.adapter.modules, tensors)
     adapter = with_temperature(adapter, len(manifest.model.labels), published.temperature)
     sweep_parts(folder)  # left by an export that a crash interrupted
     write_peft_folder(
@@ -114,5 +110,6 @@ def _export(folder: Path, published: "PublishedAdapter", asked: Sequence[str] = 
         base_model=manifest.model.base_model,
         task=manifest.model.task,
         modules_to_save=manifest.adapter.modules_to_save,
+        convert=as_sliced,
     )
     write_origin(folder, origin_of_published(published, asked))

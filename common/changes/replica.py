@@ -37,6 +37,7 @@ from raflora.common.lora.remainder import (
     quantized_row_bytes,
     rotate,
     rotate_back,
+    sampled,
 )
 from raflora.common.system.blas import single_threaded_blas
 from raflora.common.system.threads import in_threads
@@ -45,6 +46,7 @@ _VALUE = "i1"
 _WEIGHT = "<i2"
 _EXACT_SUM = 2**24 // 128  # up to this sum of magnitudes in a row of M, its product is exact even in float32
 _RIDGE = 1e-4  # relative to a row's squared length; it bounds M if rows are nearly dependent
+_COSINE_COLUMNS = 16  # per direction; a carried error that follows such cosines gets noise of 1/16 of its energy
 
 
 class ReplicaLayout(RowLayout):
@@ -87,7 +89,7 @@ class Replica:
         """Bring one matrix close to that of an effective global adapter, which need not hold any other module."""
         _, held = self._integers(name)
         wanted = rotate(self._layout.matrices[name].rows_in(adapter))
-        exact = _least_squares(wanted, held)
+        exact = _least_squares(sampled(wanted), sampled(held))
         weights = to_integers(exact, _WEIGHT, np.abs(exact).sum(axis=1, keepdims=True) / (_EXACT_SUM - len(exact)))
         predicted = _predicted(weights, held)
         wanted -= predicted
@@ -115,8 +117,12 @@ class Replica:
 
     def rank_slice(self, layout: Layout, scaling: float) -> Iterator[Piece]:
         """Yield the ordinary slice of a client with this layout and scaling."""
-        own = slice(layout.rank)
-        return self._file.as_ordinary(layout, lambda matrix: matrix.scaled(self._rows(matrix.name, own), scaling))
+
+        def rows_of(matrix: Matrix) -> Array:
+            rotated = self._rotated(matrix.name, slice(layout.rank))
+            return matrix.scaled(rotate_back(rotated, out=matrix.empty_rows(layout.rank)), scaling)
+
+        return self._file.as_ordinary(layout, rows_of)
 
     def remainder(self, rank: int) -> Iterator[Piece]:
         """Yield the remainder of a slice. It is not transferred, so it is always a fine one."""
@@ -124,21 +130,23 @@ class Replica:
         layout = RemainderLayout(whole.spec, rank, whole.rank, "fine")
 
         def piece_of(name: str) -> Piece:
-            return quantize_rows(self._rows(name, slice(rank, None)), "fine").tobytes()
+            rows = self._rotated(name, slice(rank, None))
+            return quantize_rows(rotate_back(rows, out=rows), "fine").tobytes()
 
         yield layout.header
         yield from in_threads(piece_of, layout.shapes, num_values=self._layout.num_values)
 
     def cosines(self, earlier: "Replica", name: str, rank: int) -> Array:
-        """Return the cosines between the first directions of a factor here (rows) and in an earlier replica."""
-        now, before = (each._integers(name, slice(rank))[1] for each in (self, earlier))
+        """Estimate the cosines between the first directions of a factor here (rows) and in an earlier replica."""
+        integers = (each._file.codes(name)[:rank, SCALE_BYTES:].view(_VALUE) for each in (self, earlier))
+        now, before = (sampled(each, _COSINE_COLUMNS).astype(np.float32) for each in integers)
         lengths = np.sqrt(np.outer(np.vecdot(now, now), np.vecdot(before, before)))
         return np.asarray(now @ before.T / np.maximum(lengths, 1), np.float32)
 
-    def _rows(self, name: str, which: slice) -> Array:
+    def _rotated(self, name: str, which: slice) -> Array:
         scales, rows = self._integers(name, which)
         rows *= scales
-        return rotate_back(rows, out=rows)
+        return rows
 
     def _integers(self, name: str, which: slice = slice(None)) -> tuple[Array, Array]:
         return from_integers(self._file.codes(name)[which], _VALUE, f"the replica's {name}")

@@ -3,10 +3,11 @@
 lora_B is therefore transposed. Fully trained tensors are not compressed, and keep the wire dtype.
 """
 
+import os
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import product
 from math import prod
 from pathlib import Path
@@ -22,6 +23,7 @@ from raflora.common.lora.codec import (
     StoredAdapter,
     extreme_of,
     from_wire,
+    is_within,
     name_of_lora_A,
     name_of_lora_B,
     tensor_in,
@@ -30,7 +32,6 @@ from raflora.common.lora.codec import (
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.remainder import Codes, limited
 from raflora.common.lora.tensor_file import TensorFile, check_header, start_bytes
-from raflora.common.lora.transposing import contiguous
 from raflora.common.recipe.adapter_steps import Role
 from raflora.common.system.threads import in_threads
 
@@ -59,11 +60,15 @@ class Matrix:
         else:
             factors = adapter.modules[self.module]
             values = factors.lora_A if self.role is Role.LORA_A else factors.lora_B
-        return contiguous(self.oriented(values)[: self.rows])
+        return self.oriented(values)[: self.rows]
 
     def oriented(self, values: Array) -> Array:
         """Convert between an adapter's tensor and one row per direction, in either direction."""
         return values.T if self.role is Role.LORA_B else values
+
+    def empty_rows(self, count: int) -> Array:
+        """Return uninitialized rows, whose order in memory is that of an adapter's tensor."""
+        return np.empty((count, self.width), np.float32, order="F" if self.role is Role.LORA_B else "C")
 
     def scaled(self, rows: Array, scaling: float) -> Array:
         """Convert effective rows to those of a client with this scaling."""
@@ -114,13 +119,17 @@ class RowLayout(TensorFile):
 
     def pieces(self, codes_of: Callable[[Matrix], Codes], tensor_of: Callable[[str], Array]) -> Iterator[Piece]:
         """Yield the header and the tensors of a file with this layout. Both functions are called in threads."""
-
-        def piece_of(name: str) -> Piece:
-            matrix = self.matrices.get(name)
-            return codes_of(matrix).ravel().data if matrix else to_wire(tensor_of(name), self.ordinary.dtype, name)
-
         yield self.header
-        yield from in_threads(piece_of, self.shapes, num_values=self.num_values)
+        yield from in_threads(partial(self._piece, codes_of, tensor_of), self.shapes, num_values=self.num_values)
+
+    def collected(self, codes_of: Callable[[Matrix], Codes], tensor_of: Callable[[str], Array]) -> Iterator[Piece]:
+        """Like `pieces`, but without threads, for codes that are computed elsewhere."""
+        yield self.header
+        yield from map(partial(self._piece, codes_of, tensor_of), self.shapes)
+
+    def _piece(self, codes_of: Callable[[Matrix], Codes], tensor_of: Callable[[str], Array], name: str) -> Piece:
+        matrix = self.matrices.get(name)
+        return codes_of(matrix).ravel().data if matrix else to_wire(tensor_of(name), self.ordinary.dtype, name)
 
 
 class RowFile:
@@ -149,7 +158,7 @@ class RowFile:
         def piece_of(name: str) -> Piece:
             matrix = self.layout.matrices.get(name)
             values = matrix.oriented(limited(rows_of(matrix))) if matrix else self.tensor(name)
-            return to_wire(np.ascontiguousarray(values), layout.dtype, name)
+            return to_wire(values, layout.dtype, name)
 
         yield layout.header
         yield from in_threads(piece_of, layout.shapes, num_values=layout.rank * layout.spec.per_rank)
@@ -157,9 +166,11 @@ class RowFile:
     def _read(self, start: int, length: int) -> bytes:
         if not isinstance(self._content, Path):
             return self._content[start : start + length]
-        with self._content.open("rb") as file:
-            file.seek(start)
-            return file.read(length)
+        descriptor = os.open(self._content, os.O_RDONLY)  # a file object takes longer than a small tensor
+        try:
+            return os.pread(descriptor, length, start)
+        finally:
+            os.close(descriptor)
 
 
 def to_integers(rows: Array, dtype: str, min_scales: Array | float = 0.0, *, overwrites: bool = False) -> Codes:
@@ -177,6 +188,6 @@ def to_integers(rows: Array, dtype: str, min_scales: Array | float = 0.0, *, ove
 def from_integers(codes: Codes, dtype: str, whose: str) -> tuple[Array, Array]:
     """Return the scales [rows, 1] and the integers that `to_integers` has encoded. Raises OutOfBounds."""
     scales = codes[:, :SCALE_BYTES].copy().view("<f4")
-    if not extreme_of(scales) <= MAX_MAGNITUDE:
+    if not is_within(scales, MAX_MAGNITUDE):
         raise OutOfBounds(f"{whose} holds a scale of {extreme_of(scales):g}; at most {MAX_MAGNITUDE:g} is accepted")
     return scales, codes[:, SCALE_BYTES:].view(dtype).astype(np.float32)

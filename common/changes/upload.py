@@ -25,7 +25,6 @@ from raflora.common.lora.remainder import (
     rotate,
     rotate_back,
 )
-from raflora.common.lora.transposing import contiguous
 from raflora.common.recipe.adapter_steps import Role
 from raflora.common.system.blas import single_threaded_blas
 from raflora.common.system.threads import in_threads
@@ -75,8 +74,7 @@ def encode_change(
         if matrix.role is Role.CORE:  # it starts at zero
             change = rotate(matrix.rows_in(ended))
         else:
-            change = contiguous(matrix.oriented(change_of(matrix.name, began, ended)))
-            rotate(change, out=change)
+            change = rotate(matrix.oriented(change_of(matrix.name, began, ended)), overwrites=True)
         if carried and earlier_errors:
             scales, rows = from_integers(earlier_errors.codes(matrix.name), _ERROR_VALUE, earlier_errors.whose)
             rows = rows if carried.is_rotated else rotate(rows)
@@ -87,7 +85,7 @@ def encode_change(
         return codes
 
     change = list(ChangeLayout(layout).pieces(codes_of, partial(tensor_in, ended)))
-    error = error_layout.pieces(
+    error = error_layout.collected(
         lambda matrix: errors.pop(matrix.name), lambda name: np.zeros(layout.shapes[name], np.float32)
     )
     return EncodedChange(change, list(error))

@@ -126,11 +126,17 @@ def check_file(path: Path, layout: Layout, whose: str) -> None:
 
     Raises the same errors as `decode`, and OutOfBounds if a value exceeds MAX_MAGNITUDE.
     """
+    check_layout(path, layout, whose)
     with path.open("rb") as file:
-        check_header(file.read(start_bytes(layout)), os.fstat(file.fileno()).st_size, layout, whose)
         for name in layout.shapes:
             for start, block in blocks_of(file, layout, name):
                 _check_accepted(block, name, whose, start)
+
+
+def check_layout(path: Path, layout: Layout, whose: str) -> None:
+    """Raise AdapterMismatch or WrongSize unless the file has this header and size."""
+    with path.open("rb") as file:
+        check_header(file.read(start_bytes(layout)), os.fstat(file.fileno()).st_size, layout, whose)
 
 
 def blocks_of(file: BinaryIO, layout: Layout, name: str) -> Iterator[tuple[int, np.ndarray[Any, np.dtype[Any]]]]:
@@ -259,6 +265,11 @@ def from_wire(content: memoryview, dtype: WireDtype, name: str, whose: str) -> A
     return raw.astype(np.float32)
 
 
+def rounded_to(values: Array, dtype: WireDtype) -> Array:
+    """Return values within MAX_MAGNITUDE as they arrive in this dtype."""
+    return values.astype(_NUMPY[dtype], copy=False).astype(np.float32, copy=False)
+
+
 def digest_of(content: bytes | memoryview) -> str:
     """Return the hex SHA-256 that identifies these bytes."""
     return hashlib.sha256(content).hexdigest()
@@ -340,11 +351,16 @@ def extreme_of(block: np.ndarray[Any, np.dtype[Any]]) -> float:
         return max(float(numbers.max(initial=0.0)), -float(numbers.min(initial=0.0)))
 
 
+def is_within(values: np.ndarray[Any, np.dtype[Any]], most: float = _LARGEST) -> bool:
+    """Return whether no value is NaN or above this magnitude. Their length is faster to compute, and mostly less."""
+    flat = values.ravel("K")
+    return (flat.dtype == np.float32 and float(np.vdot(flat, flat)) < most**2 / 2) or extreme_of(flat) <= most
+
+
 def _are_within(content: bytes | memoryview, layout: Layout, most: float) -> bool:
     """Return whether no magnitude in the file exceeds `most`. One scan is much faster than one per small tensor."""
     numbers = np.frombuffer(content, dtype=_NUMPY[layout.dtype], offset=len(layout.header))
-    starts = range(0, numbers.size, _CHECKED_BLOCK)
-    return all(extreme_of(numbers[start : start + _CHECKED_BLOCK]) <= most for start in starts)
+    return all(is_within(numbers[at : at + _CHECKED_BLOCK], most) for at in range(0, numbers.size, _CHECKED_BLOCK))
 
 
 def _check_finite(content: bytes | memoryview, layout: Layout, whose: str) -> None:
@@ -354,7 +370,7 @@ def _check_finite(content: bytes | memoryview, layout: Layout, whose: str) -> No
 
 
 def _check_accepted(block: np.ndarray[Any, np.dtype[Any]], name: str, whose: str, first: int) -> None:
-    if not extreme_of(block) <= MAX_MAGNITUDE:  # negated so that NaN also fails
+    if not is_within(block, MAX_MAGNITUDE):
         _check_values(block, name, whose, first)
         _check_magnitude(block, name, whose, first)
 
@@ -362,7 +378,7 @@ def _check_accepted(block: np.ndarray[Any, np.dtype[Any]], name: str, whose: str
 def _check_values(raw: np.ndarray[Any, np.dtype[Any]], name: str, whose: str, first: int = 0) -> None:
     for start in range(0, raw.size, _CHECKED_BLOCK):
         block = raw[start : start + _CHECKED_BLOCK]
-        if not math.isfinite(extreme_of(block)):
+        if not is_within(block):
             with np.errstate(invalid="ignore"):
                 index = start + int(np.argmin(np.isfinite(block)))
             raise NotFinite(

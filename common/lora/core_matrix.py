@@ -181,10 +181,16 @@ def slice_core_names(modules: Iterable[str], tensors: Iterable[str]) -> frozense
 
 def core_delta(module: str, previous: Factors, core: np.ndarray[Any, Any]) -> Array:
     """Return what a core matrix between the global factors' directions adds to their lora_B, [out_features, rank]."""
+    delta = factored_core_delta(module, previous, core)
+    return delta.lora_B @ delta.lora_A
+
+
+def factored_core_delta(module: str, previous: Factors, core: np.ndarray[Any, Any]) -> Factors:
+    """Return two factors whose product is `core_delta`. The tall one is mostly the previous lora_B itself."""
     lengths = np.sqrt(np.einsum("ij,ij->j", previous.lora_B, previous.lora_B))
-    if (lengths > _MIN_COLUMN_NORM).all():  # normalizing the small matrix is cheaper
-        return np.asarray(previous.lora_B @ (core / lengths[:, None]))
-    return np.asarray(directions_of(module, previous).lora_B @ core)
+    if (lengths > _MIN_COLUMN_NORM).all():
+        return Factors(core / lengths[:, None], previous.lora_B)
+    return Factors(core, directions_of(module, previous).lora_B)
 
 
 def _zeros(rank: int, modules: Iterable[str]) -> dict[str, Array]:

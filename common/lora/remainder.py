@@ -17,7 +17,7 @@ from functools import cached_property, lru_cache
 from hashlib import shake_128
 from math import ceil
 from types import MappingProxyType
-from typing import Literal, TypeAlias, get_args
+from typing import Literal, TypeAlias, TypeVar, get_args
 
 import ml_dtypes
 import numpy as np
@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 
 from raflora.common.errors import AdapterMismatch, NotFinite, OutOfBounds
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors, LazyFactors
-from raflora.common.lora.codec import MAX_MAGNITUDE, Layout, decode, name_of_lora_A, name_of_lora_B
+from raflora.common.lora.codec import MAX_MAGNITUDE, Layout, decode, is_within, name_of_lora_A, name_of_lora_B
 from raflora.common.lora.tensor_file import TensorFile, check_header, start_bytes
 
 Codes: TypeAlias = NDArray[np.uint8]
@@ -46,6 +46,11 @@ _TERNARY_THRESHOLD = 0.75  # of a block's mean magnitude; the best for normally 
 _SMALLEST_SQUARED = 1e-15  # the squares of smaller values underflow in float32
 _NARROWEST_TERNARY = 16  # narrower rows are coarse, or the two kinds of file could have the same size
 _ROTATION_SEED = b"raflora rotated remainder"
+_SAMPLE_SEED = b"raflora sampled columns"
+_SAMPLE_PER_ROW = 32  # columns; a fit to them leaves 1/32 more of the energy unexplained
+_MIN_SAMPLE = 1024
+
+_Number = TypeVar("_Number", bound=np.generic)
 
 
 @dataclass(frozen=True)
@@ -64,7 +69,9 @@ class _Code:
 
     def packed(self, steps: NDArray[np.int8]) -> Codes:
         """Invert `steps_of`."""
-        codes = (steps + self.zero).view(np.uint8)
+        count = steps.shape[2]
+        codes = np.full((*steps.shape[:2], ceil(count / self.per_byte) * self.per_byte), self.zero, np.uint8)
+        codes[:, :, :count] += steps.view(np.uint8)
         # NumPy is several times slower on interleaved views of one array than on contiguous ones.
         *lower, packed = codes.reshape(*codes.shape[:2], self.per_byte, -1).transpose(2, 0, 1, 3).copy()
         for part in reversed(lower):
@@ -117,6 +124,19 @@ class _Blocks:
     def size_bytes(self) -> int:
         """The encoded size of one direction."""
         return self.count * (_SCALE_BYTES + self.codes_bytes)
+
+
+@dataclass(frozen=True)
+class _Quantized:
+    """The blocks of some directions. The steps of a ternary direction with one block have no padding."""
+
+    scales: Array
+    steps: NDArray[np.int8]
+    floats: Array | None = None  # the steps again, if they have already been converted
+
+    @property
+    def values(self) -> Array:
+        return self.steps.astype(np.float32) if self.floats is None else self.floats
 
 
 @dataclass(frozen=True)
@@ -256,14 +276,14 @@ def quantize_rows(matrix: Array, precision: Precision) -> Codes:
         coarse, values = quantize_with_values(matrix, "coarse")
         return np.hstack([coarse, quantize_rows(np.subtract(matrix, values, out=values), "coarse")])
     blocks = _Blocks(matrix.shape[1], precision)
-    return _pack(*_quantize(rotate(matrix) if precision == "rotated" else matrix, blocks), blocks)
+    return _pack(_quantize(limited(rotate(matrix)) if precision == "rotated" else matrix, blocks), blocks)
 
 
 def quantize_with_values(rows: Array, precision: Ternary | Literal["coarse"]) -> tuple[Codes, Array]:
     """Quantize rows without rotating them. Return their codes, and the values that these stand for."""
     blocks = _Blocks(rows.shape[1], precision)
-    scales, steps = _quantize(rows, blocks)
-    return _pack(scales, steps, blocks), _scaled(steps, scales.astype(np.float32), blocks)
+    quantized = _quantize(rows, blocks)
+    return _pack(quantized, blocks), _scaled(quantized.values, quantized.scales.astype(np.float32), blocks)
 
 
 def rotated_values(codes: Codes, width: int, weights: Array) -> Array:
@@ -301,8 +321,9 @@ def _widths(spec: AdapterSpec) -> Iterable[tuple[str, int]]:
         yield name_of_lora_B(module.name), module.out_features
 
 
-def _quantize(matrix: Array, blocks: _Blocks) -> tuple[Array, NDArray[np.int8]]:
-    """Return the scale and the steps of each row's blocks."""
+def _quantize(matrix: Array, blocks: _Blocks) -> _Quantized:
+    if blocks.code is _THREE_LEVELS and blocks.count == 1:
+        return _ternary_steps(matrix[:, None, :])
     padded = np.empty((len(matrix), blocks.count * blocks.numbers), np.float32)
     padded[:, : blocks.width] = matrix
     padded[:, blocks.width :] = 0.0
@@ -310,11 +331,12 @@ def _quantize(matrix: Array, blocks: _Blocks) -> tuple[Array, NDArray[np.int8]]:
     return steps_of(padded.reshape(len(matrix), blocks.count, -1))
 
 
-def _pack(scales: Array, steps: NDArray[np.int8], blocks: _Blocks) -> Codes:
-    return np.concatenate([scales.view(np.uint8), blocks.code.packed(steps)], axis=2).reshape(len(steps), -1)
+def _pack(quantized: _Quantized, blocks: _Blocks) -> Codes:
+    packed = blocks.code.packed(quantized.steps)
+    return np.concatenate([quantized.scales.view(np.uint8), packed], axis=2).reshape(len(packed), -1)
 
 
-def _six_level_steps(blocks: Array) -> tuple[Array, NDArray[np.int8]]:
+def _six_level_steps(blocks: Array) -> _Quantized:
     high = blocks.max(axis=2, keepdims=True)
     low = blocks.min(axis=2, keepdims=True)
     # The scale takes the sign of the largest magnitude, so that this value falls on the side with more codes.
@@ -323,19 +345,20 @@ def _six_level_steps(blocks: Array) -> tuple[Array, NDArray[np.int8]]:
     blocks *= np.divide(1, rounded, out=np.zeros_like(rounded), where=np.abs(rounded) > np.finfo(np.float32).tiny)
     blocks += _SIX_LEVELS.zero + 0.5  # adding 0.5 makes the truncation below round to the nearest code
     np.clip(blocks, 0, _SIX_LEVELS.levels - 0.5, out=blocks)
-    return scales, blocks.astype(np.int8) - _SIX_LEVELS.zero
+    return _Quantized(scales, blocks.astype(np.int8) - _SIX_LEVELS.zero)
 
 
-def _ternary_steps(blocks: Array) -> tuple[Array, NDArray[np.int8]]:
-    sizes = np.abs(blocks)
-    threshold = np.einsum("ijk->ij", sizes)[..., None] * (_TERNARY_THRESHOLD / blocks.shape[2])
-    largest = sizes.max(axis=2)
-    steps = (blocks > threshold).view(np.int8) - (blocks < -threshold).view(np.int8)
-    sizes[:] = steps
-    dtype = np.float32 if largest.min() > _SMALLEST_SQUARED else np.float64
-    squares, kept = (np.einsum("ijk,ijk->ij", blocks, each, dtype=dtype) for each in (blocks, sizes))
-    scales = np.minimum(squares / np.maximum(kept, np.finfo(np.float32).tiny), largest)
-    return scales[..., None].astype(_SCALE), steps
+def _ternary_steps(blocks: Array) -> _Quantized:
+    values = np.abs(blocks)
+    weights = np.full(blocks.shape[2], _TERNARY_THRESHOLD / blocks.shape[2], np.float32)
+    threshold = np.vecdot(values, weights, keepdims=True)
+    steps = (blocks > threshold).view(np.int8)
+    steps -= (blocks < -threshold).view(np.int8)
+    values[:] = steps
+    dtype = np.float64 if ((threshold > 0) & (threshold < _SMALLEST_SQUARED)).any() else np.float32
+    squares, kept = (np.vecdot(blocks, each, dtype=dtype, keepdims=True) for each in (blocks, values))
+    scales = np.minimum(squares / np.maximum(kept, np.finfo(np.float32).tiny), MAX_MAGNITUDE)
+    return _Quantized(scales.astype(_SCALE), steps, values)
 
 
 def _unpack(codes: Codes, blocks: _Blocks) -> tuple[Array, Codes]:
@@ -362,24 +385,24 @@ def _dequantize(codes: Codes, blocks: _Blocks) -> Array:
 
 def _values(codes: Codes, blocks: _Blocks, weights: Array | float = 1.0) -> Array:
     scales, packed = _unpack(codes, blocks)
-    return _scaled(blocks.code.steps_of(packed), scales * weights, blocks)
+    return _scaled(blocks.code.steps_of(packed).astype(np.float32), scales * weights, blocks)
 
 
-def _scaled(steps: NDArray[np.int8], scales: Array, blocks: _Blocks) -> Array:
-    numbers = steps.astype(np.float32)
-    numbers *= scales
-    return numbers.reshape(len(steps), -1)[:, : blocks.width]
+def _scaled(steps: Array, scales: Array, blocks: _Blocks) -> Array:
+    steps *= scales
+    return steps.reshape(len(steps), -1)[:, : blocks.width]
 
 
-def rotate(rows: Array, *, out: Array | None = None) -> Array:
-    """Rotate and clip each row, so that its scale is valid whenever the row is. `out` may be `rows`."""
-    rotated = np.empty(rows.shape, np.float32) if out is None else out
-    _hartley(np.multiply(rows, _signs(rows.shape[1]), out=rotated), out=rotated)
-    return limited(rotated)
+def rotate(rows: Array, *, overwrites: bool = False) -> Array:
+    """Rotate each row. The result is in row-major order."""
+    signed = np.multiply(rows, _signs(rows.shape[1]), out=rows if overwrites else None, dtype=np.float32)
+    rotated = signed if signed.flags.c_contiguous else np.empty(rows.shape, np.float32)
+    _hartley(signed, out=rotated)
+    return rotated
 
 
 def rotate_back(rows: Array, *, out: Array | None = None) -> Array:
-    """Invert `rotate`."""
+    """Invert `rotate`. `out` may be `rows`, or in column-major order, which saves a transposition."""
     original = np.empty(rows.shape, np.float32) if out is None else out
     _hartley(rows, out=original)
     original *= _signs(rows.shape[1])
@@ -387,10 +410,27 @@ def rotate_back(rows: Array, *, out: Array | None = None) -> Array:
 
 
 def limited(values: Array) -> Array:
-    """Clip contiguous values to MAX_MAGNITUDE in place. Their length is faster to compute, and nearly always less."""
-    if not np.vdot(values, values) < MAX_MAGNITUDE**2 / 2:
-        values.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE, out=values)
-    return values
+    """Clip values to MAX_MAGNITUDE in place."""
+    return values if is_within(values, MAX_MAGNITUDE) else values.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE, out=values)
+
+
+def sampled(rotated: NDArray[_Number], per_row: int = _SAMPLE_PER_ROW) -> NDArray[_Number]:
+    """Return a fixed pseudorandom choice of columns, or all of a narrow matrix.
+
+    After the rotation, no column matters more than another. Lengths, angles and least-squares fits of the rows are
+    therefore nearly those of the sample (Tropp, arXiv 1011.1595).
+    """
+    count = max(_MIN_SAMPLE, per_row * len(rotated))
+    width = rotated.shape[1]
+    if width < 2 * count:
+        return rotated
+    return rotated.take(_sample(width, count), axis=1, mode="wrap")  # this mode is the fastest
+
+
+@lru_cache
+def _sample(width: int, count: int) -> NDArray[np.intp]:
+    drawn = np.frombuffer(shake_128(_SAMPLE_SEED).digest(8 * width), "<u8")
+    return np.sort(np.argsort(drawn, kind="stable")[:count])
 
 
 @lru_cache
@@ -402,7 +442,8 @@ def _signs(width: int) -> Array:
 
 def _hartley(rows: Array, *, out: Array) -> None:
     """Compute each row's Hartley transform, which is orthogonal, is its own inverse, and exists for every width."""
-    half = np.fft.rfft(rows, norm="ortho")
+    half = np.empty_like(out, np.complex64, shape=(len(rows), rows.shape[1] // 2 + 1))
+    np.fft.rfft(rows, norm="ortho", out=half)
     mirrored = half[:, (rows.shape[1] - 1) // 2 : 0 : -1]
     with np.errstate():  # restores the size
         np.setbufsize(_BUFFERED_VALUES)

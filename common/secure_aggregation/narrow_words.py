@@ -10,16 +10,16 @@ from math import ceil, hypot, sqrt
 import numpy as np
 
 from raflora.common.lora.adapter import Array
-from raflora.common.lora.remainder import rotate, rotate_back
+from raflora.common.lora.remainder import rotate, rotate_back, sampled
 from raflora.common.secure_aggregation.crypto import MaskStream
-from raflora.common.secure_aggregation.quantization import Words
+from raflora.common.secure_aggregation.quantization import Numbers, Words
 
 MAX_NARROW_MEMBERS = 16  # with more, their rounding errors would be a large part of the sum
 MIN_BOUND = 1e-6  # this and the next are multiples of a roster's limit
 MAX_BOUND = 1e3
 _MIN_HEADROOM = 1.5
 _STEPS = 28  # the root mean square at the bound; a sum wraps around only beyond 4.5 times that
-_SEED_VALUES = 256  # of each rotated direction; every one of them depends on the whole direction
+_SEED_VALUES = 64  # of each rotated direction; every one of them depends on the whole direction
 _ROUNDING_VARIANCE = 1 / 6  # of one member's value, in squared steps
 
 
@@ -41,16 +41,16 @@ def narrow_words_of(width: int) -> int:
     return ceil(width / 2)
 
 
-def to_narrow_words(rows: Array, weight: float, bound: float) -> tuple[Words, float]:
+def to_narrow_words(rows: Array, weight: Numbers | float, bound: float) -> tuple[Words, float]:
     """Return the weighted words of some directions, and the mean share of their length that was above the bound.
 
     A long direction is scaled down. If its values were clipped, a small bound would leave a sum of weighted signs,
     which could be taken apart.
     """
     width = rows.shape[1]
-    kept = bound / np.maximum(np.sqrt(np.einsum("ij,ij->i", rows, rows), dtype=np.float64), bound)
-    steps = rows * (kept * weight / _step(bound, width)).astype(np.float32)[:, None]
-    rotate(steps, out=steps)
+    steps = rotate(rows)
+    kept = bound / np.maximum(np.sqrt(np.vecdot(steps, steps), dtype=np.float64), bound)
+    steps *= (kept * weight / _step(bound, width)).astype(np.float32)[:, None]
     # The values are the seed, because known thresholds would reveal which member has crossed one.
     drawn = np.zeros(steps.size, np.uint8)
     MaskStream(steps[:, :_SEED_VALUES].tobytes(), 0).add_to(drawn)
@@ -58,23 +58,25 @@ def to_narrow_words(rows: Array, weight: float, bound: float) -> tuple[Words, fl
     offsets -= 127.5
     offsets *= 1 / 256
     steps += offsets
-    values = np.zeros((len(rows), 2 * narrow_words_of(width)), "<i2")
+    values = np.empty((len(rows), 2 * narrow_words_of(width)), "<i2")
     values[:, :width] = np.rint(steps, out=steps)
+    values[:, width:] = 0
     pairs = values.reshape(-1).view("<u4")
     return pairs.astype(np.uint16) + ((pairs >> 16).astype(np.uint16) << 8), float(1 - kept.mean())
 
 
-def from_narrow_words(words: Words, width: int, bound: float) -> Array:
+def from_narrow_words(words: Words, width: int, bound: float, *, out: Array | None = None) -> Array:
     """Return the directions that a sum of words stands for."""
     rows = _steps_in(words, width)
     rows *= _step(bound, width)
-    return rotate_back(rows, out=rows)
+    return rotate_back(rows, out=rows if out is None else out)
 
 
 def narrow_square(words: Words, width: int, bound: float) -> float:
-    """Return the sum of the squares of `from_narrow_words`, which the rotation does not change."""
-    steps = _steps_in(words, width)
-    return float(np.vecdot(steps, steps).sum(dtype=np.float64)) * _step(bound, width) ** 2
+    """Estimate the sum of the squares of `from_narrow_words`, which the rotation does not change."""
+    sample = sampled(words.reshape(-1, narrow_words_of(width)), per_row=0)
+    steps = _steps_in(sample, 2 * sample.shape[1])
+    return float(np.vecdot(steps, steps).sum(dtype=np.float64)) * _step(bound, width) ** 2 * words.size / sample.size
 
 
 def _steps_in(words: Words, width: int) -> Array:

@@ -49,6 +49,11 @@ class Attempt:
     round: int
     attempt: int
 
+    @property
+    def is_training(self) -> bool:
+        """Whether this is a training round's sum. The other kinds put their name before the manifest's digest."""
+        return "/" not in self.manifest_digest
+
 
 @dataclass(frozen=True)
 class Member:

@@ -6,6 +6,7 @@ import numpy as np
 
 from raflora.common.errors import AdapterMismatch, InvalidRequest, NotFinite, WrongRank
 from raflora.common.lora.adapter import Array, Factors
+from raflora.common.lora.codec import is_within
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.updates import parts_of
 
@@ -43,6 +44,6 @@ def to_single(matrix: Matrix) -> Array:
     """Convert a matrix to float32. Raises NotFinite if it overflows."""
     with np.errstate(over="ignore"):
         single = matrix.astype(np.float32, copy=False)
-    if not np.isfinite(single).all():
+    if not is_within(single):
         raise NotFinite(f"the aggregated update has the norm {np.linalg.norm(matrix):.3g}, beyond float32")
     return single

@@ -11,7 +11,7 @@ from typing import Protocol, TypeVar
 from raflora.common.errors import AdapterMismatch, NotFinite
 from raflora.common.lora.adapter import Adapter, Array, Factors
 from raflora.common.lora.codec import StoredAdapter, module_in, only_module, tensor_in
-from raflora.common.lora.core_matrix import balanced, core_delta, core_spectra
+from raflora.common.lora.core_matrix import balanced, core_spectra, factored_core_delta
 from raflora.common.system.blas import single_threaded_blas
 from raflora.coordinator.aggregation.certificate import worst_of
 from raflora.coordinator.aggregation.method import MergedModule, MethodOptions
@@ -160,7 +160,7 @@ def _apply(job: ModuleJob, previous: Factors, module: ModuleRound) -> MergedModu
         earlier = module_in(momentum.earlier, job.name) if momentum else None
         terms = method.rule(replace(module, earlier=earlier))
         if module.core is not None:
-            terms = replace(terms, core_change=core_delta(job.name, previous, module.core))
+            terms = replace(terms, core_change=factored_core_delta(job.name, previous, module.core))
         if momentum and earlier and momentum.is_nesterov:
             return canonical(decompose(previous, momentum.on_terms(terms, earlier), module.updates))
         merged = canonical(decompose(previous, terms, module.updates))

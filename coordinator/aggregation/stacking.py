@@ -140,15 +140,21 @@ def _decompose_by(
 ) -> LowRank:
     check_shapes(previous, updates, num_examples)
     terms = rule(ModuleRound.of(previous, updates, num_examples))
-    return decompose(previous, replace(terms, core_change=core_change), updates)
+    if core_change is not None:
+        terms = replace(terms, core_change=Factors(np.eye(previous.rank, dtype=np.float32), core_change))
+    return decompose(previous, terms, updates)
 
 
-def _kept(previous: Factors, weights: Matrix, core_change: Array | None) -> WeightedPart:
+def _kept(previous: Factors, weights: Matrix, core_change: Factors | None) -> WeightedPart:
     """Return the previous global adapter's stack entry. Adding `core_change` to it saves stacked directions."""
     if core_change is None:
         return WeightedPart(InMemoryPart(previous), weights)
-    moved = Factors(previous.lora_A, to_single(previous.lora_B * weights.astype(np.float32) + core_change))
-    return WeightedPart(InMemoryPart(moved), np.ones(previous.rank))
+    weights = weights.astype(np.float32)
+    if core_change.lora_B is previous.lora_B:
+        lora_B = previous.lora_B @ (np.diag(weights) + core_change.lora_A)
+    else:
+        lora_B = previous.lora_B * weights + core_change.lora_B @ core_change.lora_A
+    return WeightedPart(InMemoryPart(Factors(previous.lora_A, to_single(lora_B))), np.ones(previous.rank))
 
 
 def canonical(result: LowRank) -> MergedModule:

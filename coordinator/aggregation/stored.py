@@ -115,7 +115,7 @@ class ChangePart:
     def read_lora_B(self, scratch: Array) -> Array:
         """Decode lora_B into `scratch`."""
         lora_B = scratch[: self.shape[0] * self.rank].reshape(self.shape[0], self.rank)
-        lora_B[:] = rotate_back(self.rotated(Role.LORA_B)).T
+        rotate_back(self.rotated(Role.LORA_B), out=lora_B.T)
         lora_B += self.previous.lora_B[:, : self.rank]
         return lora_B
 
@@ -135,13 +135,17 @@ def mean_of_changes(parts: Sequence[ChangePart], num_examples: Sequence[int]) ->
     for part, weight in pairs:
         totals[: part.rank] += weight
 
-    def mean(role: Role, width: int) -> Array:
+    def rotated_mean(role: Role, width: int) -> Array:
         rows = np.zeros((len(totals), width), np.float32)
         for part, weight in pairs:
             rows[: part.rank] += part.rotated(role, np.divide(weight, totals[: part.rank], dtype=np.float32))
-        return rotate_back(rows, out=rows)
+        return rows
 
-    return Factors(mean(Role.LORA_A, in_features), mean(Role.LORA_B, out_features).T)
+    lora_A = rotated_mean(Role.LORA_A, in_features)
+    lora_B = np.empty((out_features, len(totals)), np.float32)
+    rotate_back(lora_A, out=lora_A)
+    rotate_back(rotated_mean(Role.LORA_B, out_features), out=lora_B.T)
+    return Factors(lora_A, lora_B)
 
 
 class StoredUpdates(Updates):

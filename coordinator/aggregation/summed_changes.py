@@ -25,22 +25,24 @@ class SummedPiece:
     segment: int
     weight: float  # of the members whose vectors have arrived
 
-    def mean(self) -> Matrix:
-        """Return the mean change, in the shape of the piece."""
+    def read_mean(self, target: Matrix) -> None:
+        """Fill an array of the piece's shape with the mean change."""
         piece = self.piece
-        roster = self.roster
-        if roster.change_bounds:
-            rows = from_narrow_words(self.words, piece.width, self._bound)
-            return rows.T if piece.is_scaled else rows
-        limit = roster.scaled_limit if piece.is_scaled else roster.limit
-        return from_words(self.words, limit=limit, members=len(roster.members)).reshape(piece.shape) / self.weight
+        if self.roster.change_bounds:
+            from_narrow_words(self.words, piece.width, self._bound, out=target.T if piece.is_scaled else target)
+        else:
+            target[:] = self._wide_mean().reshape(piece.shape)
 
     def length(self) -> float:
-        """Return the root mean square of the directions' lengths in `mean`."""
+        """Return the root mean square of the directions' lengths in the mean change."""
         piece = self.piece
         is_narrow = bool(self.roster.change_bounds)
-        square = narrow_square(self.words, piece.width, self._bound) if is_narrow else np.sum(self.mean() ** 2)
+        square = narrow_square(self.words, piece.width, self._bound) if is_narrow else np.sum(self._wide_mean() ** 2)
         return sqrt(square * piece.width / piece.count)
+
+    def _wide_mean(self) -> Matrix:
+        limit = self.roster.scaled_limit if self.piece.is_scaled else self.roster.limit
+        return from_words(self.words, limit=limit, members=len(self.roster.members)) / self.weight
 
     @property
     def _bound(self) -> float:
@@ -76,7 +78,7 @@ class SummedChanges(Mapping[str, Matrix]):
         dtype = np.float32 if self.factors[name][0].roster.change_bounds else np.float64
         change = np.zeros((first.width, self.rank) if first.is_scaled else (self.rank, first.width), dtype)
         for each in self.factors[name]:
-            change[slice(*each.piece.rows), slice(*each.piece.columns)] = each.mean()
+            each.read_mean(change[slice(*each.piece.rows), slice(*each.piece.columns)])
         return change
 
     def __contains__(self, name: object) -> bool:

@@ -58,7 +58,7 @@ class Terms:
 
     previous: Matrix  # [global_rank]
     parts: Sequence[WeightedPart]
-    core_change: Array | None = None  # [out_features, global_rank]
+    core_change: Factors | None = None  # their product is [out_features, global_rank]
 
     @classmethod
     def of(cls, factors: Factors) -> "Terms":
@@ -68,7 +68,8 @@ class Terms:
     def times(self, factor: float) -> "Terms":
         """Return a multiple of the sum."""
         parts = [replace(each, weights=factor * each.weights) for each in self.parts]
-        core_change = None if self.core_change is None else np.float32(factor) * self.core_change
+        core = self.core_change
+        core_change = core and Factors(np.float32(factor) * core.lora_A, core.lora_B)
         return Terms(factor * self.previous, parts, core_change)
 
 

@@ -5,15 +5,15 @@ from pathlib import Path
 
 import structlog
 
-from raflora.common.changes.references import Patch
-from raflora.common.changes.replica import PatchedMatrix, PatchLayout, ReplicaLayout, first_replica
+from raflora.common.changes.replica import PatchLayout, ReplicaLayout, first_replica
 from raflora.common.changes.upload import expand_change
 from raflora.common.errors import CorruptStore, UnknownBlob
+from raflora.common.lora.adapter import Array
 from raflora.common.lora.codec import Layout, StoredAdapter
 from raflora.common.system.durable import named_failures
-from raflora.coordinator.aggregation.merge import AggregationResult
 from raflora.coordinator.federation.rounds import ReplicaRecord
 from raflora.coordinator.federation.step import Aggregate
+from raflora.coordinator.global_adapter.module_jobs import FinishedModules
 from raflora.coordinator.global_adapter.slices import read_global_adapter
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import FileBlobs
@@ -29,17 +29,21 @@ def write_update(manifest: Manifest, previous: Path, change: Path, rank: int, ta
 
 
 def store_replica(
-    base: ReplicaRecord,
-    patched: Mapping[str, PatchedMatrix],
-    result: AggregationResult,
-    layout: ReplicaLayout,
-    blobs: FileBlobs,
-) -> ReplicaRecord:
-    """Store the replica of a round's adapter, and the patch that leads to it."""
-    tensor_of = result.adapter.tensors.__getitem__
-    patch = blobs.put_pieces(PatchLayout(layout.ordinary).pieces(lambda each: patched[each.name].patch, tensor_of))
-    digest = blobs.put_pieces(layout.pieces(lambda each: patched[each.name].replica, tensor_of))
-    return base.after(Patch(base.digest, patch), digest, result.change_bounds)
+    modules: FinishedModules, tensors: Mapping[str, Array], layout: ReplicaLayout, blobs: FileBlobs
+) -> str:
+    """Store the replica of a round's adapter while its jobs run, and return its digest."""
+    pieces = layout.collected(
+        lambda each: modules.wait_for(each.module).patched[each.name].replica, tensors.__getitem__
+    )
+    return blobs.put_pieces(pieces)
+
+
+def store_patch(modules: FinishedModules, tensors: Mapping[str, Array], layout: ReplicaLayout, blobs: FileBlobs) -> str:
+    """Like `store_replica`, for the patch that leads to it."""
+    pieces = PatchLayout(layout.ordinary).collected(
+        lambda each: modules.wait_for(each.module).patched[each.name].patch, tensors.__getitem__
+    )
+    return blobs.put_pieces(pieces)
 
 
 def check_complete(path: Path, manifest: Manifest, *, is_patch: bool) -> None:

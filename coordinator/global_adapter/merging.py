@@ -16,6 +16,7 @@ from pathlib import Path
 import numpy as np
 import structlog
 
+from raflora.common.changes.references import Patch
 from raflora.common.changes.replica import Replica
 from raflora.common.errors import CorruptStore, NotFinite, RafloraError
 from raflora.common.lora.adapter import Adapter, Array
@@ -23,6 +24,7 @@ from raflora.common.lora.codec import (
     MAX_MAGNITUDE,
     Layout,
     extreme_of,
+    is_within,
     name_of_lora_A,
     name_of_lora_B,
     read_module,
@@ -48,8 +50,13 @@ from raflora.coordinator.federation.requests import DIVERGED
 from raflora.coordinator.federation.rounds import ReplicaRecord, RoundRecord
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.step import Aggregate
-from raflora.coordinator.global_adapter.change_files import base_replica, store_replica
-from raflora.coordinator.global_adapter.module_jobs import FinishedModule, adapter_pieces, finish_module
+from raflora.coordinator.global_adapter.change_files import base_replica, store_patch, store_replica
+from raflora.coordinator.global_adapter.module_jobs import (
+    FinishedModule,
+    FinishedModules,
+    adapter_pieces,
+    finish_module,
+)
 from raflora.coordinator.global_adapter.server_momentum import stored_momentum
 from raflora.coordinator.manifest import Manifest, transfers_changes
 from raflora.coordinator.round_phases import PhaseTimer
@@ -149,19 +156,27 @@ def merge(
             else:
                 plan, train_loss = masked_merge(command, command.masked, manifest, levels, blobs)
             base = base_replica(command, manifest, blobs) if transfers_changes(manifest) else None
-        with timer.phase("merge"), single_threaded_blas():
-            held = Replica(blobs.open(base.digest), manifest.replica_layout) if base else None
-            running = run(partial(finish_module, held), plan.jobs())
-            tensors = plan.tensors() | _frozen_head(command, manifest, partial(tensor_in, plan.previous))
-            digest, modules = _store_adapter(running, tensors, manifest, levels, blobs)
-            aggregated = plan.result({each.name: each.merged for each in modules}, tensors)
+        with ThreadPoolExecutor(2, thread_name_prefix="changes") as writers:
+            with timer.phase("merge"), single_threaded_blas():
+                held = Replica(blobs.open(base.digest), manifest.replica_layout) if base else None
+                jobs = plan.jobs()
+                results = run(partial(finish_module, held), jobs)
+                tensors = plan.tensors() | _frozen_head(command, manifest, partial(tensor_in, plan.previous))
+                running = FinishedModules(_checked(results, tensors, manifest, levels))
+                if not jobs:
+                    check_slices(Adapter({}, tensors), manifest, levels)
+                stores = (store_patch, store_replica) if base else ()
+                stored = [writers.submit(each, running, tensors, manifest.replica_layout, blobs) for each in stores]
+                digest = _store_adapter(running, tensors, manifest, blobs)
+                modules = [running.wait_for(job.name) for job in jobs]
+                aggregated = plan.result({each.name: each.merged for each in modules}, tensors)
+            replica = None
+            if base is not None:
+                with timer.phase("store"):
+                    patch, following = (each.result() for each in stored)
+                    replica = base.after(Patch(base.digest, patch), following, aggregated.change_bounds)
     except np.linalg.LinAlgError as error:
         raise NotFinite(f"round {command.number}: the singular values did not converge: {error}") from error
-    replica = None
-    if base is not None:
-        with timer.phase("store"):
-            patched = {name: matrix for each in modules for name, matrix in each.patched.items()}
-            replica = store_replica(base, patched, aggregated, manifest.replica_layout, blobs)
     report = _with_missing_moments(aggregated.report, command, manifest, blobs)
     seconds = time.perf_counter() - started
     change = None
@@ -257,32 +272,25 @@ def _frozen_head(command: Aggregate, manifest: Manifest, previous_tensor: Callab
     return {each.name: np.array(previous_tensor(each.name)) for each in manifest.spec.tensors if command.freezes_head}
 
 
-def _store_adapter(
-    running: Iterable[FinishedModule],
-    tensors: dict[str, Array],
-    manifest: Manifest,
-    levels: Iterable[int],
-    blobs: FileBlobs,
-) -> tuple[str, list[FinishedModule]]:
-    """Write the adapter while its jobs run, and return its digest and their results. A diverged one is not kept."""
-    modules: list[FinishedModule] = []
+def _checked(
+    running: Iterable[FinishedModule], tensors: dict[str, Array], manifest: Manifest, levels: Iterable[int]
+) -> Iterator[FinishedModule]:
+    """Raise AdapterDiverged before any file of such an adapter is complete. The first module stands for the tensors."""
+    for number, module in enumerate(running):
+        check_slices(Adapter({module.name: module.merged.factors}, {} if number else tensors), manifest, levels)
+        yield module
 
-    def checked() -> Iterator[FinishedModule]:
-        for module in running:
-            # The tensors are checked once, with the first module.
-            check_slices(Adapter({module.name: module.merged.factors}, {} if modules else tensors), manifest, levels)
-            modules.append(module)
-            yield module
+
+def _store_adapter(modules: FinishedModules, tensors: dict[str, Array], manifest: Manifest, blobs: FileBlobs) -> str:
+    """Write the adapter while its jobs run, and return its digest."""
 
     def pieces() -> Iterator[bytes | memoryview]:
-        yield from adapter_pieces(Layout(manifest.trained_spec, manifest.adapter.global_rank), checked(), tensors)
-        if not modules:
-            check_slices(Adapter({}, tensors), manifest, levels)
+        yield from adapter_pieces(Layout(manifest.trained_spec, manifest.adapter.global_rank), modules, tensors)
         reach("adapter.merged")
 
     digest = blobs.put_pieces(pieces())
     reach("adapter.stored")
-    return digest, modules
+    return digest
 
 
 def _log_round(command: Aggregate, merged: MergedRound, modules: Iterable[FinishedModule], timer: PhaseTimer) -> None:
@@ -315,7 +323,7 @@ def check_slices(adapter: Adapter, manifest: Manifest, ranks: Iterable[int]) -> 
     ranks = {*ranks, manifest.adapter.global_rank}
     every = [*adapter.tensors.values(), *(matrix for f in adapter.modules.values() for matrix in (f.lora_A, f.lora_B))]
     smallest = min(1.0, *(manifest.scaling(rank) for rank in ranks))  # slicing divides lora_B by the scaling
-    if all(extreme_of(matrix) / smallest <= MAX_SHARE * MAX_MAGNITUDE for matrix in every):
+    if all(is_within(matrix, smallest * MAX_SHARE * MAX_MAGNITUDE) for matrix in every):
         return  # within the bound at every rank
     largest, where = max(_magnitudes(adapter, manifest, ranks))
     if largest > MAX_SHARE * MAX_MAGNITUDE:

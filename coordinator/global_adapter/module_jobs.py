@@ -1,7 +1,8 @@
-"""One job per module: decode, merge and patch it. The adapter's file is written while later jobs still run."""
+"""One job per module: decode, merge and patch it. The round's files are written while later jobs still run."""
 
+import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from raflora.common.changes.replica import PatchedMatrix, Replica
@@ -33,15 +34,44 @@ def finish_module(replica: Replica | None, job: ModuleJob) -> FinishedModule:
     return FinishedModule(job.name, merged, patched, time.thread_time() - started)
 
 
+class FinishedModules:
+    """The results of running jobs by module name, for several threads. Each of them gets a job's error."""
+
+    def __init__(self, running: Iterable[FinishedModule]) -> None:
+        self._running = iter(running)
+        self._finished: dict[str, FinishedModule] = {}
+        self._error: Exception | None = None
+        self._lock = threading.Lock()
+
+    def wait_for(self, name: str) -> FinishedModule:
+        """Return a module's result as soon as its job has finished."""
+        while name not in self._finished:
+            with self._lock:
+                if name not in self._finished:
+                    self._receive()
+        return self._finished[name]
+
+    def _receive(self) -> None:
+        if self._error is not None:
+            raise self._error
+        try:
+            module = next(self._running)
+        except Exception as error:
+            self._error = error
+            raise
+        self._finished[module.name] = module
+
+
 def adapter_pieces(
-    layout: Layout, modules: Iterator[FinishedModule], tensors: Mapping[str, Array]
+    layout: Layout, modules: FinishedModules, tensors: Mapping[str, Array]
 ) -> Iterator[bytes | memoryview]:
     """Yield the adapter's file, each tensor as soon as its job has finished."""
-    ready = dict(tensors)
     yield layout.header
     for name in layout.shapes:
-        while name not in ready:
-            module = next(modules)
-            ready[name_of_lora_A(module.name)] = module.merged.factors.lora_A
-            ready[name_of_lora_B(module.name)] = module.merged.factors.lora_B
-        yield to_wire(ready.pop(name), layout.dtype, name)
+        if name in tensors:
+            values = tensors[name]
+        else:
+            module = name.rpartition(".")[0]
+            factors = modules.wait_for(module).merged.factors
+            values = factors.lora_A if name == name_of_lora_A(module) else factors.lora_B
+        yield to_wire(values, layout.dtype, name)

@@ -48,7 +48,7 @@ class TrainingResult:
     """The result of a completed training."""
 
     trained: Trained
-    update: Blob  # without secure aggregation, a checksum may stand for its digest
+    update: Blob  # a checksum may stand for its digest
     training: str = ""  # with DP-SGD, the digest of the training's entry in the privacy ledger
     # The number of layers whose input moments the update holds. None: it is from a release up to 0.6.0, whose
     # moments include the token layers (trainer/model/token_layers.py).

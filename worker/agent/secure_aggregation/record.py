@@ -11,12 +11,14 @@ from typing import Any
 
 from raflora.common.errors import RafloraError
 from raflora.common.secure_aggregation.roster import Attempt
-from raflora.common.system.durable import write_durably
+from raflora.common.system.digests import is_checksum
+from raflora.common.system.durable import DIGEST, write_durably
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.secure_aggregation.secrets import Secrets
 
 FILE = "masked.json"
 _FORMAT = 1
+_FORMAT_WITH_CHECKSUMS = 2  # a release before 0.9.0 must not read it, because it would not recognize these updates
 _FOR_THE_OWNER = 0o600
 _AS_HEX = ("channel_key", "mask_key", "shares")
 
@@ -33,7 +35,7 @@ class PastSum:
     """An earlier sum that this site took part in."""
 
     attempt: Attempt
-    update: str  # digest of the trained update; empty: the masked vector was never sent
+    update: str  # the digest or checksum of the trained update; empty: the masked vector was never sent
 
 
 @dataclass(frozen=True)
@@ -43,13 +45,18 @@ class Record:
     present: Secrets | None = None
     past: tuple[PastSum, ...] = ()
 
+    @property
+    def sums(self) -> tuple[PastSum | Secrets, ...]:
+        """The past sums and the present one."""
+        return (*self.past, self.present) if self.present else self.past
+
 
 def read(state_dir: Path) -> Record:
     """Read the state file. Raises RecordDamaged."""
     path = state_dir / FILE
     try:
         content = json.loads(path.read_bytes())
-        if content["format"] != _FORMAT:
+        if content["format"] not in (_FORMAT, _FORMAT_WITH_CHECKSUMS):
             raise ValueError(f"format {content['format']!r} is unknown to this version")
         present = content["present"]
         past = tuple(
@@ -101,10 +108,19 @@ def has_summed(state_dir: Path, update: str, attempt: Attempt) -> bool:
     return any(each.update == update and each.attempt != attempt for each in (*known.past, *latest))
 
 
+def compares_digests(state_dir: Path) -> bool:
+    """Return whether an update must be named by its SHA-256, like an earlier one. Raises RecordDamaged.
+
+    Otherwise its checksum suffices, which is several times cheaper: a collision can only make the site refuse a sum.
+    """
+    return any(each.attempt.is_training and DIGEST.fullmatch(each.update) for each in read(state_dir).sums)
+
+
 def _write(state_dir: Path, record: Record) -> None:
     present = None if record.present is None else _secrets_to_json(record.present)
     past = [[p.attempt.manifest_digest, p.attempt.round, p.attempt.attempt, p.update] for p in record.past]
-    content = {"format": _FORMAT, "present": present, "past": past}
+    version = _FORMAT_WITH_CHECKSUMS if any(is_checksum(each.update) for each in record.sums) else _FORMAT
+    content = {"format": version, "present": present, "past": past}
     write_durably(state_dir / FILE, json.dumps(content).encode(), mode=_FOR_THE_OWNER)
 
 

@@ -30,7 +30,6 @@ from raflora.common.lora.moments import (
     with_moments,
     without_moments,
 )
-from raflora.common.lora.transposing import contiguous
 from raflora.common.recipe.families import layer_factor
 from raflora.common.recipe.versions import Recipe
 from raflora.common.secure_aggregation.crypto import MaskStream
@@ -136,7 +135,7 @@ class _Changes:
     def _squares(self, name: str) -> Array:
         lora_A, lora_B = self.of_module(name, np.float32)
         of_lora_B = np.einsum("ij,ij->j", lora_B, lora_B) / self._trained.scaling**2
-        return np.asarray(np.einsum("ij,ij->i", lora_A, lora_A) + of_lora_B)
+        return np.asarray(np.vecdot(lora_A, lora_A) + of_lora_B)
 
     def _clip(self, segments: Sequence[tuple[int, int]]) -> None:
         trained = self._trained
@@ -205,12 +204,13 @@ class QuantizedUpdate:
     def _narrow_words(self, module: str) -> list[tuple[int, Words, int]]:
         """Return the same as `_factor_words`, in 8 bits per value."""
         lora_A, lora_B = self._changes.of_module(module, np.float32)
-        factors = lora_A, contiguous(lora_B.T)
+        weights = np.repeat(self._weights, [high - low for low, high in self.segments])
         pieces = []
-        for place, (low, high) in enumerate(self.segments):
-            for rows, bound in zip(factors, self._roster.change_bounds, strict=True):
-                words, cut_share = to_narrow_words(rows[low:high], self._weights[place], bound)
-                pieces.append((place, words, round(cut_share * rows[low:high].size)))
+        for rows, bound in zip((lora_A, lora_B.T), self._roster.change_bounds, strict=True):
+            words, cut_share = to_narrow_words(rows, weights, bound)
+            for place, (low, high) in enumerate(self.segments):
+                own = words.reshape(len(rows), -1)[low:high].reshape(-1)
+                pieces.append((place, own, round(cut_share * rows[low:high].size)))
         return pieces
 
     def _tensor_words(self, name: str) -> Words:

@@ -12,7 +12,7 @@ import structlog
 from raflora.common.changes.references import ChangeTransfer
 from raflora.common.changes.upload import ChangeLayout
 from raflora.common.errors import AdapterMismatch
-from raflora.common.lora.codec import StoredAdapter, check_file, read_tensor
+from raflora.common.lora.codec import StoredAdapter, check_file, check_layout, read_tensor
 from raflora.common.lora.moments import has_data, name_of_moments
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import TrainedParts
@@ -46,6 +46,7 @@ from raflora.worker.agent.result_cache import (
     save_result,
     work_digest,
 )
+from raflora.worker.agent.secure_aggregation import record
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining, has_trained_cores
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.tasks.context import TaskContext, check_finite
@@ -114,7 +115,7 @@ class Training(UploadKind):
         if done is None or done.update.digest != identity:
             raise TaskFailed("update_lost", "the update for secure aggregation is gone, or from before an upgrade")
         try:
-            await asyncio.to_thread(check_file, self._path, site.update_layout, "own update")
+            await asyncio.to_thread(check_layout, self._path, site.update_layout, "own update")
         except AdapterMismatch:  # the worker was restarted with another policy on input moments
             raise TaskFailed("update_lost", "the update for secure aggregation was trained under other terms") from None
         await self._keep_position(done)
@@ -207,9 +208,12 @@ class Training(UploadKind):
     def _load_result(self, work: str | None) -> TrainingResult | None:
         """Return the cached result, unless it holds the moments of token layers, which its cores reveal too."""
         done = load_result(self._site.state_dir, work, self._path)
-        if done and self._site.task.masked is not None and is_checksum(done.update.digest):
-            return None  # the record of past sums knows an update only by its SHA-256
+        if done and is_checksum(done.update.digest) and self._needs_digest():
+            return None
         return None if done and done.num_moments is None and self._site.terms.sends_moments else done
+
+    def _needs_digest(self) -> bool:
+        return self._site.task.masked is not None and record.compares_digests(self._site.state_dir)
 
     @property
     def _allowed_plan(self) -> TrainingPlan:
@@ -285,7 +289,7 @@ class Training(UploadKind):
         if corrects_drift:
             await asyncio.to_thread(drift.keep, request)
         num_moments = await asyncio.to_thread(self._count_moments)
-        identify = local_blob_of if task.masked is None else blob_of
+        identify = blob_of if await asyncio.to_thread(self._needs_digest) else local_blob_of
         return TrainingResult(trained, await asyncio.to_thread(identify, self._path), mark, num_moments)
 
     def _count_moments(self) -> int:
