@@ -15,6 +15,7 @@ import tiny_trainer
 from coordinators import BASE_MODEL, NumpyClient, config_of, observing, serving
 from masking_sites import at_work
 from object_store import BUCKET, object_store
+from structlog.testing import capture_logs
 
 from raflora.cli.support.connection import Connection
 from raflora.cli.watching.rounds import list_rounds
@@ -211,6 +212,21 @@ async def test_the_phases_of_a_round_survive_a_restart_and_are_listed(tmp_path, 
     assert 0 < phases["checks"] + phases["merge"] + phases["store"] <= summary.aggregation_seconds + 1e-3
     assert "evaluation" not in phases
     assert re.search(rf"merging +{phases['merge']:.1f} ", capsys.readouterr().out)
+
+
+async def test_a_diverged_round_leaves_neither_its_adapter_nor_its_patch_and_replica(tmp_path):
+    async with federation(tmp_path, aggregation__max_change=None) as site:
+        await site.round()
+        await site.train(size=30.0)
+        blobs = FileBlobs(tmp_path / "state" / "blobs")
+        before = blobs.digests()
+        with capture_logs() as logs:
+            await site.send(site.change)
+            again = await site.client.fetch_task()
+        assert (again.round, again.attempt, again.transfer) == (2, 2, site.task.transfer)
+        assert ["diverged" in line["error"] for line in logs if line["event"] == "aggregation failed"] == [True]
+        assert blobs.digests() <= before | {digest_of(site.change)}
+        assert not list((tmp_path / "state" / "blobs").glob("*.part"))
 
 
 async def test_invalid_changes_and_tasks_are_refused(tmp_path):

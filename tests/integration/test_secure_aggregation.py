@@ -1,6 +1,7 @@
 """Secure aggregation over gRPC: what the coordinator publishes, and what it never receives."""
 
 import asyncio
+import json
 import shutil
 from collections import Counter
 from pathlib import Path
@@ -20,6 +21,7 @@ from raflora.common.auth.identity import Role
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import Layout, decode
 from raflora.common.secure_aggregation.vectors import vector_bytes
+from raflora.common.system.digests import checksum_of_file, digest_of_file
 from raflora.common.system.failpoints import arm
 from raflora.common.transport.channel import client_channel
 from raflora.coordinator.config import CoordinatorConfig
@@ -30,6 +32,7 @@ from raflora.v1 import status_pb2, status_pb2_grpc
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.privacy.report import report_on
 from raflora.worker.agent.run import work
+from raflora.worker.agent.secure_aggregation import record
 from raflora.worker.config import PrivacyPolicy, SitePolicy
 
 pytestmark = pytest.mark.search
@@ -133,16 +136,24 @@ async def test_a_restored_coordinator_gets_no_second_sum_of_the_same_updates(tmp
     assert "this site has already taken part in this sum" in refusals
 
 
-@pytest.mark.parametrize(("is_secure", "reused"), [(False, len(RANKS)), (True, 0)])
-async def test_an_update_that_was_cached_for_a_plain_round_is_not_added_to_a_secure_sum(tmp_path, is_secure, reused):
+@pytest.mark.parametrize(("earlier_sum", "keeps_digests"), [("manifest", True), ("head-statistics/manifest", False)])
+async def test_an_update_is_named_like_those_in_a_site_s_earlier_sums(tmp_path, earlier_sum, keeps_digests):
+    """Releases up to 0.8.8 record an update's SHA-256. Its checksum would not show that it has been in a sum."""
     for name in RANKS:
         (tmp_path / name).mkdir()
         (tmp_path / name / "records.jsonl").write_text("{}\n")
-    await played(tmp_path, aggregation__masked=False, rounds__quorum=5)
+    await played(tmp_path, rounds__quorum=5)
     shutil.rmtree(masking(tmp_path).state_dir)
+    for name in RANKS:
+        (tmp_path / name / "state" / record.FILE).unlink()
+    site = tmp_path / "ada" / "state"
+    (site / record.FILE).write_text(json.dumps({"format": 1, "present": None, "past": [[earlier_sum, 1, 1, "0" * 64]]}))
     with capture_logs() as logs:
-        await played(tmp_path, aggregation__masked=is_secure, rounds__quorum=5)
-    assert sum("trained already" in line["event"] for line in logs) == reused
+        await played(tmp_path, rounds__quorum=5)
+    assert sum("trained already" in line["event"] for line in logs) == len(RANKS) - keeps_digests
+    identify = digest_of_file if keeps_digests else checksum_of_file
+    assert record.read(site).present.update == identify(site / "update.safetensors")
+    assert json.loads((site / record.FILE).read_text())["format"] == (1 if keeps_digests else 2)
 
 
 async def finished(config: CoordinatorConfig, folder: Path) -> State:

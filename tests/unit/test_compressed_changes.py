@@ -10,12 +10,14 @@ from numpy_site import NumpyWork, journal_of, material_on, run_plan
 from raflora.common.changes.replica import PatchLayout, Replica, ReplicaLayout, first_replica
 from raflora.common.changes.upload import CarriedError, ChangeLayout, check_change, encode_change, expand_change
 from raflora.common.errors import AdapterMismatch
+from raflora.common.lora import remainder
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape, slice_adapter
 from raflora.common.lora.codec import Layout, decode
 from raflora.common.lora.core_matrix import directions, slice_and_core_spec, with_zero_cores
 from raflora.common.secure_aggregation.narrow_words import (
     from_narrow_words,
     headroom_of,
+    narrow_square,
     rounding_error,
     to_narrow_words,
 )
@@ -194,3 +196,47 @@ def test_a_secure_sum_without_cores_can_be_simulated(tmp_path):
     method = {"preset": "init-secure", "set": {"adapter.core": False, "training.optimizer": "muon"}}
     execute_run(run_plan(method=method), material_on(NumpyWork()), tmp_path)
     assert sum(isinstance(event, AdapterPublished) for event in journal_of(tmp_path)) == 4
+
+
+def wide_adapter(kind):
+    """A layer whose columns are sampled. The directions of an embedding can each belong to a single token."""
+    shape = ModuleShape("q", 6000, 8192)
+    if kind == "spread":
+        return Adapter({"q": directions(shape, RANK)}, {})
+    return Adapter({"q": Factors(np.eye(RANK, shape.in_features), np.eye(shape.out_features, RANK))}, {})
+
+
+@pytest.mark.parametrize("kind", ["spread", "tokens"])
+def test_a_wide_layer_s_patch_is_nearly_as_good_as_one_that_is_fitted_to_all_columns(kind, monkeypatch):
+    noise = np.random.default_rng(0)
+    before = wide_adapter(kind)
+    after = rebased(moved(before, noise, 0.001), noise)
+    layout = ReplicaLayout(Layout(before.spec, RANK))
+    replica = Replica(b"".join(first_replica(before, layout)), layout)
+
+    def squared_error():
+        patched = Replica(b"".join(replica.patched(b"".join(replica.patch_to(after)))), layout)
+        held = decode(b"".join(patched.rank_slice(layout.ordinary, 1.0)), layout.ordinary, "test").modules["q"]
+        return norm(held.lora_A - after.modules["q"].lora_A) ** 2 + norm(held.lora_B - after.modules["q"].lora_B) ** 2
+
+    found = squared_error()
+    monkeypatch.setattr(remainder, "_MIN_SAMPLE", 8192)
+    assert 1 < found / squared_error() < 1.04
+
+
+@pytest.mark.parametrize("kind", ["spread", "tokens"])
+def test_a_wide_layer_s_cosines_show_its_rotation(kind):
+    before = wide_adapter(kind)
+    after = rebased(before, np.random.default_rng(0))
+    layout = ReplicaLayout(Layout(before.spec, RANK))
+    earlier, current = (Replica(b"".join(first_replica(each, layout)), layout) for each in (before, after))
+    exact = after.modules["q"].lora_A @ before.modules["q"].lora_A.T
+    assert norm(current.cosines(earlier, "q.lora_A", RANK) - exact) ** 2 < norm(exact) ** 2 / 16
+
+
+@pytest.mark.parametrize(("width", "tolerance"), [(1001, 1e-5), (14337, 0.05)])
+def test_the_length_of_a_sum_is_found_without_decoding_it(width, tolerance):
+    change = np.random.default_rng(0).standard_normal((4, width), np.float32) / width**0.5
+    change[:, 3] = 1.0
+    words, _ = to_narrow_words(change, 1.0, 2.0)
+    assert narrow_square(words, width, 2.0) == pytest.approx(norm(from_narrow_words(words, width, 2.0)) ** 2, tolerance)

@@ -100,7 +100,9 @@ def with_shares(kept: Secrets) -> Secrets:
     return replace(kept, roster="digest", seeds=(b"\1" * 32,), shares=b"sealed")
 
 
-@pytest.mark.parametrize("content", [b"", b"[]", b'{"format": 2}', b'{"format": 1, "present": {}, "past": {}}'])
+@pytest.mark.parametrize(
+    "content", [b"", b"[]", b'{"format": 3, "present": null, "past": []}', b'{"format": 1, "present": {}, "past": {}}']
+)
 def test_a_damaged_record_is_not_treated_as_empty(tmp_path: Path, content: bytes) -> None:
     (tmp_path / record.FILE).write_bytes(content)
     with pytest.raises(RecordDamaged, match="the secure aggregation record cannot be read"):

@@ -18,7 +18,7 @@ from raflora.worker.agent.secure_aggregation.secrets import Secrets
 
 FILE = "masked.json"
 _FORMAT = 1
-_FORMAT_WITH_CHECKSUMS = 2  # a release before 0.9.0 must not read it, because it would not recognize these updates
+_FORMAT_WITH_CHECKSUMS = 2  # releases up to 0.8.8 must not read it, since they would not recognize these updates
 _FOR_THE_OWNER = 0o600
 _AS_HEX = ("channel_key", "mask_key", "shares")
 
