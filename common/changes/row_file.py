@@ -168,7 +168,10 @@ class RowFile:
             return self._content[start : start + length]
         descriptor = os.open(self._content, os.O_RDONLY)  # a file object takes longer than a small tensor
         try:
-            return os.pread(descriptor, length, start)
+            content = os.pread(descriptor, length, start)
+            while len(content) < length and (rest := os.pread(descriptor, length - len(content), start + len(content))):
+                content += rest  # one call returns at most 2 GiB
+            return content
         finally:
             os.close(descriptor)
 

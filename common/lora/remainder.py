@@ -27,6 +27,7 @@ from raflora.common.errors import AdapterMismatch, NotFinite, OutOfBounds
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors, LazyFactors
 from raflora.common.lora.codec import MAX_MAGNITUDE, Layout, decode, is_within, name_of_lora_A, name_of_lora_B
 from raflora.common.lora.tensor_file import TensorFile, check_header, start_bytes
+from raflora.common.system.blas import single_threaded_blas
 
 Codes: TypeAlias = NDArray[np.uint8]
 Remainder: TypeAlias = Mapping[str, Factors]  # by module, the effective factors of the directions above a rank
@@ -212,6 +213,7 @@ class QuantizedAdapter:
         return [layout.header, *(self.codes[name][rank:].reshape(-1).data for name in names)]
 
 
+@single_threaded_blas()
 def quantize_adapter(adapter: Adapter, precision: Precision = "coarse") -> QuantizedAdapter:
     """Quantize the adapter's factors. Non-LoRA tensors are left out because every slice includes them in full."""
     codes = {}

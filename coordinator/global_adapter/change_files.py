@@ -35,7 +35,7 @@ def store_replica(
     pieces = layout.collected(
         lambda each: modules.wait_for(each.module).patched[each.name].replica, tensors.__getitem__
     )
-    return blobs.put_pieces(pieces)
+    return modules.store(pieces, blobs)
 
 
 def store_patch(modules: FinishedModules, tensors: Mapping[str, Array], layout: ReplicaLayout, blobs: FileBlobs) -> str:
@@ -43,7 +43,7 @@ def store_patch(modules: FinishedModules, tensors: Mapping[str, Array], layout: 
     pieces = PatchLayout(layout.ordinary).collected(
         lambda each: modules.wait_for(each.module).patched[each.name].patch, tensors.__getitem__
     )
-    return blobs.put_pieces(pieces)
+    return modules.store(pieces, blobs)
 
 
 def check_complete(path: Path, manifest: Manifest, *, is_patch: bool) -> None:

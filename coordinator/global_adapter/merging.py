@@ -6,8 +6,9 @@ This module also derives a round's clipping rule from the settings and the previ
 import json
 import multiprocessing
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from math import sqrt
@@ -156,11 +157,14 @@ def merge(
             else:
                 plan, train_loss = masked_merge(command, command.masked, manifest, levels, blobs)
             base = base_replica(command, manifest, blobs) if transfers_changes(manifest) else None
-        with ThreadPoolExecutor(2, thread_name_prefix="changes") as writers:
+        with ExitStack() as stack:
             with timer.phase("merge"), single_threaded_blas():
                 held = Replica(blobs.open(base.digest), manifest.replica_layout) if base else None
                 jobs = plan.jobs()
                 results = run(partial(finish_module, held), jobs)
+                if isinstance(results, Generator):
+                    stack.callback(results.close)  # after an error, this cancels the jobs that have not started
+                writers = stack.enter_context(ThreadPoolExecutor(2, thread_name_prefix="changes"))
                 tensors = plan.tensors() | _frozen_head(command, manifest, partial(tensor_in, plan.previous))
                 running = FinishedModules(_checked(results, tensors, manifest, levels))
                 if not jobs:
@@ -288,7 +292,7 @@ def _store_adapter(modules: FinishedModules, tensors: dict[str, Array], manifest
         yield from adapter_pieces(Layout(manifest.trained_spec, manifest.adapter.global_rank), modules, tensors)
         reach("adapter.merged")
 
-    digest = blobs.put_pieces(pieces())
+    digest = modules.store(pieces(), blobs)
     reach("adapter.stored")
     return digest
 

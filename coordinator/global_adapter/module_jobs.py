@@ -3,6 +3,7 @@
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from raflora.common.changes.replica import PatchedMatrix, Replica
@@ -11,6 +12,7 @@ from raflora.common.lora.codec import Layout, name_of_lora_A, name_of_lora_B, to
 from raflora.common.system.blas import single_threaded_blas
 from raflora.coordinator.aggregation.merge import ModuleJob, merge_module
 from raflora.coordinator.aggregation.method import MergedModule
+from raflora.coordinator.stores.blobs import FileBlobs
 
 
 @dataclass(frozen=True)
@@ -35,7 +37,7 @@ def finish_module(replica: Replica | None, job: ModuleJob) -> FinishedModule:
 
 
 class FinishedModules:
-    """The results of running jobs by module name, for several threads. Each of them gets a job's error."""
+    """The results of running jobs by module name, for several threads. An error of a job or a thread reaches all."""
 
     def __init__(self, running: Iterable[FinishedModule]) -> None:
         self._running = iter(running)
@@ -47,19 +49,26 @@ class FinishedModules:
         """Return a module's result as soon as its job has finished."""
         while name not in self._finished:
             with self._lock:
+                if self._error is not None:
+                    raise self._error
                 if name not in self._finished:
-                    self._receive()
+                    with self._sharing_errors():
+                        module = next(self._running)
+                    self._finished[module.name] = module
         return self._finished[name]
 
-    def _receive(self) -> None:
-        if self._error is not None:
-            raise self._error
+    def store(self, pieces: Iterable[bytes | memoryview], blobs: FileBlobs) -> str:
+        """Store a file whose pieces wait for the jobs, and return its digest."""
+        with self._sharing_errors():
+            return blobs.put_pieces(pieces)
+
+    @contextmanager
+    def _sharing_errors(self) -> Iterator[None]:
         try:
-            module = next(self._running)
+            yield
         except Exception as error:
-            self._error = error
+            self._error = self._error or error
             raise
-        self._finished[module.name] = module
 
 
 def adapter_pieces(

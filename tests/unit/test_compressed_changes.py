@@ -54,7 +54,7 @@ def moved(adapter, noise, size):
 
 
 def rebased(adapter, noise):
-    rotation = np.linalg.qr(noise.standard_normal((RANK, RANK)))[0]
+    rotation = np.linalg.qr(noise.standard_normal((adapter.rank, adapter.rank)))[0]
     factors = adapter.modules["q"]
     return Adapter({"q": Factors(rotation @ factors.lora_A, factors.lora_B @ rotation.T)}, adapter.tensors)
 
@@ -198,20 +198,21 @@ def test_a_secure_sum_without_cores_can_be_simulated(tmp_path):
     assert sum(isinstance(event, AdapterPublished) for event in journal_of(tmp_path)) == 4
 
 
-def wide_adapter(kind):
+def wide_adapter(kind, rank):
     """A layer whose columns are sampled. The directions of an embedding can each belong to a single token."""
-    shape = ModuleShape("q", 6000, 8192)
+    shape = ModuleShape("q", 8192, 9000)
     if kind == "spread":
-        return Adapter({"q": directions(shape, RANK)}, {})
-    return Adapter({"q": Factors(np.eye(RANK, shape.in_features), np.eye(shape.out_features, RANK))}, {})
+        return Adapter({"q": directions(shape, rank)}, {})
+    return Adapter({"q": Factors(np.eye(rank, shape.in_features), np.eye(shape.out_features, rank))}, {})
 
 
+@pytest.mark.parametrize("rank", [RANK, 128])
 @pytest.mark.parametrize("kind", ["spread", "tokens"])
-def test_a_wide_layer_s_patch_is_nearly_as_good_as_one_that_is_fitted_to_all_columns(kind, monkeypatch):
+def test_a_wide_layer_s_patch_is_nearly_as_good_as_one_that_is_fitted_to_all_columns(kind, rank, monkeypatch):
     noise = np.random.default_rng(0)
-    before = wide_adapter(kind)
+    before = wide_adapter(kind, rank)
     after = rebased(moved(before, noise, 0.001), noise)
-    layout = ReplicaLayout(Layout(before.spec, RANK))
+    layout = ReplicaLayout(Layout(before.spec, rank))
     replica = Replica(b"".join(first_replica(before, layout)), layout)
 
     def squared_error():
@@ -220,18 +221,19 @@ def test_a_wide_layer_s_patch_is_nearly_as_good_as_one_that_is_fitted_to_all_col
         return norm(held.lora_A - after.modules["q"].lora_A) ** 2 + norm(held.lora_B - after.modules["q"].lora_B) ** 2
 
     found = squared_error()
-    monkeypatch.setattr(remainder, "_MIN_SAMPLE", 8192)
+    monkeypatch.setattr(remainder, "_MIN_SAMPLE", 9000)
     assert 1 < found / squared_error() < 1.04
 
 
+@pytest.mark.parametrize(("rank", "error"), [(RANK, RANK / 1024), (128, 1 / 16)])
 @pytest.mark.parametrize("kind", ["spread", "tokens"])
-def test_a_wide_layer_s_cosines_show_its_rotation(kind):
-    before = wide_adapter(kind)
+def test_a_wide_layer_s_cosines_show_its_rotation(kind, rank, error):
+    before = wide_adapter(kind, rank)
     after = rebased(before, np.random.default_rng(0))
-    layout = ReplicaLayout(Layout(before.spec, RANK))
+    layout = ReplicaLayout(Layout(before.spec, rank))
     earlier, current = (Replica(b"".join(first_replica(each, layout)), layout) for each in (before, after))
     exact = after.modules["q"].lora_A @ before.modules["q"].lora_A.T
-    assert norm(current.cosines(earlier, "q.lora_A", RANK) - exact) ** 2 < norm(exact) ** 2 / 16
+    assert norm(current.cosines(earlier, "q.lora_A", rank) - exact) ** 2 < 1.5 * error * norm(exact) ** 2
 
 
 @pytest.mark.parametrize(("width", "tolerance"), [(1001, 1e-5), (14337, 0.05)])

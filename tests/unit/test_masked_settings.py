@@ -1,6 +1,7 @@
 """Secure aggregation: the settings it requires, the values derived from them, and the site's stored record."""
 
 from dataclasses import replace
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ from masking_sites import masking
 
 from raflora.common.errors import ConfigError
 from raflora.common.secure_aggregation.roster import Attempt
+from raflora.common.system.digests import Checksum
 from raflora.coordinator.initialization import check_settings
 from raflora.coordinator.manifest import Manifest
 from raflora.worker.agent.guard.policy import PolicyRefused
@@ -87,6 +89,16 @@ def test_an_update_that_was_sent_masked_is_never_summed_again(tmp_path: Path) ->
     with pytest.raises(PolicyRefused, match="or in another with the same update"):
         record.begin(tmp_path, Attempt("m", 1, 2), "ada", "update")
     assert record.begin(tmp_path, Attempt("m", 1, 2), "ada", "trained anew").update == "trained anew"
+
+
+@pytest.mark.parametrize(("earlier", "later"), list(permutations(["0" * 64, Checksum().hexdigest()])))
+def test_an_update_is_refused_if_the_record_could_know_it_by_another_name(tmp_path, earlier, later):
+    kept = record.begin(tmp_path, Attempt("m", 1, 1), "ada", earlier)
+    record.keep(tmp_path, replace(with_shares(kept), vector="digest"))
+    assert not record.can_recognize(tmp_path, later)
+    with pytest.raises(PolicyRefused, match="the update is from another release"):
+        record.begin(tmp_path, Attempt("m", 1, 2), "ada", later)
+    assert record.begin(tmp_path, Attempt("head-statistics/m", 1, 2), "ada", later).update == later
 
 
 def test_only_one_vector_is_sent_under_the_same_masks(tmp_path: Path) -> None:

@@ -237,7 +237,7 @@ class Participant:
 
     @property
     def update(self) -> str:
-        """The digest of the trained factors whose changes go into the sum."""
+        """The digest or checksum of the trained factors whose changes go into the sum."""
         return self._kept.update
 
     @cached_property

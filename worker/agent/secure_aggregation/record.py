@@ -5,6 +5,7 @@ by exactly one site's update. So a site takes part in each attempt only once, an
 """
 
 import json
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,7 @@ from typing import Any
 from raflora.common.errors import RafloraError
 from raflora.common.secure_aggregation.roster import Attempt
 from raflora.common.system.digests import is_checksum
-from raflora.common.system.durable import DIGEST, write_durably
+from raflora.common.system.durable import write_durably
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.secure_aggregation.secrets import Secrets
 
@@ -96,6 +97,8 @@ def begin(state_dir: Path, attempt: Attempt, client_id: str, update: str) -> Sec
             "coordinator restored from a backup? A retrained update can be summed again (a custom training script "
             "must use round.plan.seed)"
         )
+    if attempt.is_training and not _are_named_like(past, update):
+        raise PolicyRefused(f"secure aggregation in round {attempt.round}: the update is from another release")
     secrets = Secrets.new(attempt, client_id, update)
     _write(state_dir, Record(secrets, past))
     return secrets
@@ -113,7 +116,20 @@ def compares_digests(state_dir: Path) -> bool:
 
     Otherwise its checksum suffices, which is several times cheaper: a collision can only make the site refuse a sum.
     """
-    return any(each.attempt.is_training and DIGEST.fullmatch(each.update) for each in read(state_dir).sums)
+    return not all(map(is_checksum, _trained_updates(read(state_dir).sums)))
+
+
+def can_recognize(state_dir: Path, update: str) -> bool:
+    """Return whether the record would show it if this update had been in a sum. Raises RecordDamaged."""
+    return _are_named_like(read(state_dir).sums, update)
+
+
+def _are_named_like(sums: Iterable[PastSum | Secrets], update: str) -> bool:
+    return all(is_checksum(each) == is_checksum(update) for each in _trained_updates(sums))
+
+
+def _trained_updates(sums: Iterable[PastSum | Secrets]) -> list[str]:
+    return [each.update for each in sums if each.attempt.is_training and each.update]
 
 
 def _write(state_dir: Path, record: Record) -> None:

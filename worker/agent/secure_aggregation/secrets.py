@@ -22,7 +22,7 @@ class Secrets:
 
     attempt: Attempt
     client_id: str
-    update: str  # the digest of the trained factors that are summed
+    update: str  # the digest or checksum of the trained factors that are summed
     channel_key: bytes
     mask_key: bytes
     roster: str = ""  # digest

@@ -207,9 +207,9 @@ class QuantizedUpdate:
         weights = np.repeat(self._weights, [high - low for low, high in self.segments])
         pieces = []
         for rows, bound in zip((lora_A, lora_B.T), self._roster.change_bounds, strict=True):
-            words, cut_share = to_narrow_words(rows, weights, bound)
+            words, cut_share = to_narrow_words(rows[: len(weights)], weights, bound)
             for place, (low, high) in enumerate(self.segments):
-                own = words.reshape(len(rows), -1)[low:high].reshape(-1)
+                own = words.reshape(len(weights), -1)[low:high].reshape(-1)
                 pieces.append((place, own, round(cut_share * rows[low:high].size)))
         return pieces
 

@@ -27,7 +27,6 @@ from raflora.common.reports.quantities import INPUT_MOMENTS
 from raflora.common.secure_aggregation.quantization import usual_change
 from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.common.secure_aggregation.vectors import wide_core_bytes
-from raflora.common.system.digests import is_checksum
 from raflora.common.system.failpoints import reach
 from raflora.worker import egress
 from raflora.worker.agent.change_store import ChangeStore
@@ -208,12 +207,10 @@ class Training(UploadKind):
     def _load_result(self, work: str | None) -> TrainingResult | None:
         """Return the cached result, unless it holds the moments of token layers, which its cores reveal too."""
         done = load_result(self._site.state_dir, work, self._path)
-        if done and is_checksum(done.update.digest) and self._needs_digest():
+        is_summed = self._site.task.masked is not None
+        if done and is_summed and not record.can_recognize(self._site.state_dir, done.update.digest):
             return None
         return None if done and done.num_moments is None and self._site.terms.sends_moments else done
-
-    def _needs_digest(self) -> bool:
-        return self._site.task.masked is not None and record.compares_digests(self._site.state_dir)
 
     @property
     def _allowed_plan(self) -> TrainingPlan:
@@ -260,6 +257,7 @@ class Training(UploadKind):
         if task.plan.recipe.keeps_momentum and budget is None:
             files = await asyncio.to_thread(momentum_files, site.state_dir, task, self._stamp)
             request = replace(request, momentum=files)
+        needs_digest = task.masked is not None and await asyncio.to_thread(record.compares_digests, site.state_dir)
         mark = ""
         async with site.trainer("train", "training") as trainer:
             shown: dict[str, object] = {"drift_correction": bool(request.drift_path)} if corrects_drift else {}
@@ -289,7 +287,7 @@ class Training(UploadKind):
         if corrects_drift:
             await asyncio.to_thread(drift.keep, request)
         num_moments = await asyncio.to_thread(self._count_moments)
-        identify = blob_of if await asyncio.to_thread(self._needs_digest) else local_blob_of
+        identify = blob_of if needs_digest else local_blob_of
         return TrainingResult(trained, await asyncio.to_thread(identify, self._path), mark, num_moments)
 
     def _count_moments(self) -> int:
