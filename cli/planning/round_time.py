@@ -12,7 +12,7 @@ from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.aggregation.svd.iterated import is_large
 from raflora.coordinator.config import CoordinatorConfig
 
-_FLOPS = 50e9  # of one core in float32
+_FLOPS = 40e9  # of one core in float32
 _EIGH_FLOPS = 45  # times the cube of the stacked directions
 _HALF_PASSES = 8
 
@@ -54,9 +54,9 @@ _PATCH = Work(28e-9, 5e-9)
 _REMAINDER = Work(28e-9, 2e-9)
 _SLICE = Work(55e-9, 10e-9)
 # Whatever the widths. These dominate a small model's round, and threads cannot share the interpreter's part.
-_MERGED_MODULE = Work(0.0, 5e-3)
-_UPLOADED_MODULE = Work(0.0, 0.7e-3)
-_CODED_MODULE = Work(4e-3, 6e-3)
+_MERGED_MODULE = Work(0.0, 6.5e-3)
+_UPLOADED_MODULE = Work(0.0, 1e-3)
+_CODED_MODULE = Work(6e-3, 6e-3)
 _ROUND = Work(0.0, 0.05)
 
 
