@@ -353,12 +353,12 @@ def _six_level_steps(blocks: Array) -> _Quantized:
 def _ternary_steps(blocks: Array) -> _Quantized:
     values = np.abs(blocks)
     weights = np.full(blocks.shape[2], _TERNARY_THRESHOLD / blocks.shape[2], np.float32)
-    threshold = np.vecdot(values, weights, keepdims=True)
+    threshold = np.vecdot(values, weights)[..., None]
     steps = (blocks > threshold).view(np.int8)
     steps -= (blocks < -threshold).view(np.int8)
     values[:] = steps
     dtype = np.float64 if ((threshold > 0) & (threshold < _SMALLEST_SQUARED)).any() else np.float32
-    squares, kept = (np.vecdot(blocks, each, dtype=dtype, keepdims=True) for each in (blocks, values))
+    squares, kept = (np.vecdot(blocks, each, dtype=dtype)[..., None] for each in (blocks, values))
     scales = np.minimum(squares / np.maximum(kept, np.finfo(np.float32).tiny), MAX_MAGNITUDE)
     return _Quantized(scales.astype(_SCALE), steps, values)
 
@@ -445,7 +445,7 @@ def _signs(width: int) -> Array:
 def _hartley(rows: Array, *, out: Array) -> None:
     """Compute each row's Hartley transform, which is orthogonal, is its own inverse, and exists for every width."""
     half = np.empty_like(out, np.complex64, shape=(len(rows), rows.shape[1] // 2 + 1))
-    np.fft.rfft(rows, norm="ortho", out=half)
+    np.fft.rfft(rows, norm="ortho", out=half)  # type: ignore[arg-type]  # the stubs know only complex128
     mirrored = half[:, (rows.shape[1] - 1) // 2 : 0 : -1]
     with np.errstate():  # restores the size
         np.setbufsize(_BUFFERED_VALUES)
