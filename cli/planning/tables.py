@@ -340,7 +340,7 @@ def _notes(plan: FederationPlan, assumed: PlanAssumptions) -> list[str]:
         notes.append(f'Personalization needs up to {extra} more at rank {rank}, unless a site sets home = "off".')
     if plan.levels[0].coding_seconds:
         notes.append(
-            f"Coding and aggregation: {inputs.cores.site} CPU cores at every site (--cores), and "
+            f"Coding and aggregation: {counted(inputs.cores.site, 'CPU core')} at every site (--cores), and "
             f"{inputs.cores.coordinator} at the coordinator (--coordinator-cores)."
         )
     if inputs.base.is_estimated:
