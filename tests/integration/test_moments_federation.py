@@ -8,7 +8,6 @@ import signal
 import socket
 import subprocess
 import sys
-from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -22,6 +21,7 @@ from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
 from raflora.cli.support.roles import settings_of
 from raflora.common.settings import FAILPOINTS_VARIABLE
+from raflora.common.system.digests import checksum_of_file
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker import egress
 from raflora.worker.agent.personalization.history import read_history
@@ -146,8 +146,8 @@ async def test_recipe_5_learns_without_a_sketch_or_moments(flags, tmp_path, monk
     assert (tmp_path / f"a/slices/{read_history(Path('a')).newest.adapter.digest}.safetensors").exists()
     assert not (tmp_path / "a/changes").exists()
     sums = record.read(tmp_path / "a")
-    digest = sha256((tmp_path / "a/update.safetensors").read_bytes()).hexdigest()
-    assert (digest in [each.update for each in (*sums.past, sums.present) if each]) == bool(flags)
+    checksum = checksum_of_file(tmp_path / "a/update.safetensors")
+    assert (checksum in [each.update for each in sums.sums]) == bool(flags)
     assert "personalized" not in await run(capsys, "privacy", "a")
     assert "personalized" in await run(capsys, "privacy", "--config", "a.toml", "--set", "home=auto")
     (tmp_path / "a/home").mkdir()

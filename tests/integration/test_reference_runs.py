@@ -74,7 +74,7 @@ def test_a_stored_federation_goes_on_to_the_same_result(mode, release_at, tmp_pa
     archived = tmp_path / "then" / TRAINER.name  # it must draw the same numbers as today's trainer
     by_size = "repr([len(x) if type(x) is bytes else x for x in inputs])"
     archived.write_text(archived.read_text().replace("repr(inputs)", by_size))
-    if mode == "recipe-5-secure":
+    if mode in COMPRESSED and mode.endswith("secure"):
         round_to_nearest(release_at(revision), monkeypatch)
     run(release_at(revision), tmp_path / "then" / PROGRAM.name, "finish", mode, tmp_path / "then")
     finish_today(mode, tmp_path / "today")
@@ -128,8 +128,10 @@ def test_a_secure_language_model_goes_on_without_sending_what_the_earlier_releas
 def round_to_nearest(release, monkeypatch):
     """Take chance out of the 8-bit words. The two releases draw other thresholds, whose noise would hide a change."""
     source = release.source / "common/secure_aggregation/narrow_words.py"
-    drawn = "shake_128(sha256(steps.data).digest()).digest(steps.size)"
-    source.write_text(source.read_text().replace(drawn, "bytes([128]) * steps.size"))
+    text = source.read_text()
+    text = text.replace("shake_128(sha256(steps.data).digest()).digest(steps.size)", "bytes([128]) * steps.size")
+    text = text.replace("MaskStream(steps[:, :_SEED_VALUES].tobytes(), 0).add_to(drawn)", "drawn.fill(128)")
+    source.write_text(text)
     monkeypatch.setattr(narrow_words, "MaskStream", lambda *_: SimpleNamespace(add_to=lambda words: words.fill(128)))
 
 
