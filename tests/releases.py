@@ -17,9 +17,9 @@ from coordinators import to_toml
 from raflora.common.settings import TRAINERS_VARIABLE
 
 ROOT = Path(__file__).resolve().parents[1]
-# A program or a state folder of these works with every later release.
+# A program or a state folder of these works with every later release. After OLDER, they are 0.3.0 to 0.8.9.
 OLDER = ("11a0a0f", "019ea29")
-RELEASES = (*OLDER, "579c8173", "5e3dcfa3", "edd238b4", "4139465c", "72f3baf0", "eb6c3afd")  # 0.3.0 to 0.8.1
+RELEASES = (*OLDER, "579c8173", "5e3dcfa3", "edd238b4", "4139465c", "72f3baf0", "eb6c3afd", "1ad632b9")
 _VERB_SECONDS = 120.0
 
 

@@ -1,0 +1,75 @@
+"""The folders of a chat federation that 0.8.9 finished, with what that release printed for its first site.
+
+`python tests/finished_site.py` has the release write tests/stored/site-1ad632b9.tar.gz. It uses only the command line.
+"""
+
+import json
+import subprocess
+import tarfile
+import tempfile
+from contextlib import chdir
+from pathlib import Path
+
+from gguf_servers import free_port
+from releases import release_of
+from tiny_models import tiny_llama
+
+ARCHIVE = Path(__file__).with_name("stored") / "site-1ad632b9.tar.gz"
+COMMANDS = {
+    "personalize": ("personalize", "a", "--format=json"),
+    "predict": ("predict", "a", "a-test.jsonl", "--compare", "--max-new-tokens=4", "--format=json"),
+}
+_ORIGIN = "origin.txt"
+_SETTINGS = ("rounds.num_rounds=2", "adapter.global_rank=4", "evaluation.scored_answers=0")
+
+
+def unpack(folder):
+    """Extract the archive as if it had been written in this folder. That release stores absolute paths."""
+    with tarfile.open(ARCHIVE) as archive:
+        archive.extractall(folder, filter="tar")
+    origin = (folder / _ORIGIN).read_text()
+    for file in (file for pattern in ("*.json", "*.toml") for file in folder.rglob(pattern)):
+        file.write_text(file.read_text().replace(origin, str(folder)))
+
+
+def _federate(release):
+    tiny_llama(Path("model"), layers=2)
+    release.run("init", "fed", "--model", str(Path("model").resolve()), "--name=localhost", f"--port={free_port()}")
+    tokens = {name: release.run("site", "add", name, "--folder", "fed").strip() for name in "ab"}
+
+    def start(*arguments):
+        return subprocess.Popen(release.command(*arguments), env=release.environment)
+
+    coordinator = start("coordinator", "--config=fed/federation.toml", *(f"--set={each}" for each in _SETTINGS))
+    workers = []
+    for name, token in tokens.items():
+        for split, count in (("train", 96), ("test", 30)):
+            rows = [{"prompt": f"{split} {n}?", "response": name * (1 + (n % 9 == 0))} for n in range(count)]
+            Path(f"{name}-{split}.jsonl").write_text("\n".join(map(json.dumps, rows)))
+        own = f"data.test={name}-test.jsonl", "compared_prompts=2", "policy.max_new_tokens=4"
+        own += ("home=off",) * (name == "b")
+        joining = f"--join={token}", f"--data={name}-train.jsonl", "--model=model", "--rank=2", "--yes"
+        workers.append(start("worker", *joining, *(f"--set={each}" for each in own)))
+    try:
+        assert [worker.wait(timeout=600) for worker in workers] == [0, 0]
+    finally:
+        coordinator.terminate()
+        coordinator.wait()
+
+
+def _record():
+    with tempfile.TemporaryDirectory() as temporary:
+        release = release_of("1ad632b9", Path(temporary, "release"), "0.8.9")
+        folder = Path(temporary, "finished")
+        folder.mkdir()
+        with chdir(folder):
+            _federate(release)
+            Path(_ORIGIN).write_text(str(folder))
+            for name, arguments in COMMANDS.items():
+                Path(f"{name}.json").write_text(release.run(*arguments))
+        with tarfile.open(ARCHIVE, "w:gz") as archive:
+            archive.add(folder, ".", filter=lambda member: member.replace(uid=0, gid=0, uname="", gname="", deep=False))
+
+
+if __name__ == "__main__":
+    _record()

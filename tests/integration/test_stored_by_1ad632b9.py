@@ -1,0 +1,50 @@
+"""The state folder of a site that finished with 0.8.9 still gives its model, its scores and its export."""
+
+import json
+from pathlib import Path
+
+import pytest
+from finished_site import COMMANDS, unpack
+from safetensors.numpy import load_file
+
+from raflora.cli.main import main
+
+pytestmark = [pytest.mark.search, pytest.mark.torch]
+WEIGHTS = "adapter_model.safetensors"
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch, capsys):
+    unpack(tmp_path)
+    monkeypatch.chdir(tmp_path)
+
+    def command(*arguments):
+        assert main(list(arguments)) == 0, capsys.readouterr()
+        return capsys.readouterr().out
+
+    return command
+
+
+def test_its_scores_are_shown_without_training_again(run):
+    before = Path("a/home", WEIGHTS).read_bytes()
+    found = json.loads(run(*COMMANDS["personalize"]))
+    then = json.loads(Path("personalize.json").read_text())
+    assert then.keys() <= found.keys()
+    for key in ("kept", "num_records", "metric", "models"):
+        assert found[key] == then[key]
+    assert Path("a/home", WEIGHTS).read_bytes() == before
+
+
+def test_its_model_has_the_same_loss(run):
+    found = json.loads(run(*COMMANDS["predict"]))["comparison"]
+    then = json.loads(Path("predict.json").read_text())["comparison"]
+    assert then["adapter"]["loss"] < 0.99 * then["base"]["loss"]
+    for model in ("base", "adapter"):
+        assert found[model]["loss"] == pytest.approx(then[model]["loss"], rel=1e-4)
+
+
+def test_its_model_is_exported(run):
+    run("export", "--from", "a", "exported", "--merged")
+    merged, base = (load_file(f"{folder}/model.safetensors") for folder in ("exported", "model"))
+    assert merged.keys() == base.keys()
+    assert any((merged[name] != base[name]).any() for name in base)

@@ -1,0 +1,196 @@
+"""A default language model's federation in one flat file: what the sites train, and how the coordinator merges it.
+
+Every rule that decides the global adapter is written out, with its constants and with dense matrices. The service
+computes the same adapter up to rounding (tests/unit/test_language_pins.py). Only three things come from its code: the
+initial adapter, the download and the order of a site's records.
+
+Left out are the compression of changes, secure aggregation, clipping, the planning of rounds, skipped rounds, the rule
+for few records, and the local pass. docs/explanation/method.md has those, and the reasons.
+"""
+
+from dataclasses import dataclass
+from math import exp, log, sqrt
+
+import torch
+from torch.func import functional_call
+from torch.nn import functional
+
+from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.core_matrix import directions
+from raflora.common.recipe.cursor import Cursor, round_blocks
+from raflora.simulation.clients.distribution import AdapterDistributor
+
+LEARNING_RATE = 1e-3
+FINAL_FRACTION = 0.1
+PARTS = 3  # a pass over a site's records takes three rounds
+MUON_MOMENTUM = 0.8
+
+
+@dataclass
+class Layer:
+    """One layer at one site in one round. It computes W x + B A x + U (frozen + K) V x."""
+
+    A: torch.Tensor  # [rank, inputs], trained: the first directions of the global adapter, the site's rank slice
+    B: torch.Tensor  # [outputs, rank], trained
+    K: torch.Tensor  # [global rank, global rank], trained: the core matrix, which starts at zero
+    U: torch.Tensor  # [outputs, global rank]: all directions of the global adapter, with unit length
+    V: torch.Tensor  # [global rank, inputs]
+    frozen: torch.Tensor  # diagonal: the strengths of the directions above the site's rank
+    velocities: list  # Muon's momentum for A, B and K
+
+    def product(self):
+        return self.B @ self.A + self.U @ (self.frozen + self.K) @ self.V
+
+
+def federate(model, examples, collator, manifest, sites, num_rounds):
+    """Return each adapted layer's change after all rounds. `model` is a transformers model without an adapter."""
+    adapter = tensors_of(manifest.first_adapter())  # by layer, (B, A): B is zero, and A has random orthonormal rows
+    earlier = adapter
+    last_round = {site.client_id: {} for site in sites}
+    for number in range(1, num_rounds + 1):
+        rate = LEARNING_RATE * (1 - (1 - FINAL_FRACTION) * (number - 1) / (num_rounds - 1))
+        rate *= sqrt(min(1, 20 / num_rounds))  # the noise of many rounds adds up
+        updates = []
+        weights = []
+        for site in sites:
+            layers = download(manifest, adapter, site.rank)
+            batches = [collator([examples[n] for n in batch]) for batch in next_batches(manifest, site, number)]
+            keep_momentum(layers, last_round[site.client_id])
+            train(model, layers, batches, rate)
+            last_round[site.client_id] = layers
+            updates.append(layers)
+            weights.append(update_weight(site.num_examples, manifest.training.batch_size))
+        beta = server_momentum([site.num_examples for site in sites]) if number >= 3 else 0.0
+        merged = {
+            name: merge(adapter[name], earlier[name], [update[name] for update in updates], weights, beta)
+            for name in adapter
+        }
+        earlier, adapter = adapter, merged
+    return {name: (B @ A).numpy() for name, (B, A) in adapter.items()}
+
+
+# ---------------------------------------------------------------- a site
+
+
+def train(model, layers, batches, rate):
+    """Take one Muon step per batch. Its length does not depend on the gradient's."""
+    base = {name: model.get_submodule(name).weight.detach() for name in layers}
+    rank, global_rank = next((len(layer.A), len(layer.K)) for layer in layers.values())
+    of_B = 80 * weight_scale(base.values()) / sqrt(len(layers)) * min(4, sqrt(global_rank / rank))
+    rate *= sqrt(4 / max(4, len(batches)))  # the noise of many steps adds up
+    for batch in batches:
+        weights = {f"{name}.weight": base[name] + layer.product() for name, layer in layers.items()}
+        functional_call(model, weights, (), batch).loss.backward()
+        for name, layer in layers.items():
+            if is_token_layer(name):
+                continue
+            steps = 60, of_B, of_B / 2
+            for matrix, velocity, step in zip((layer.A, layer.B, layer.K), layer.velocities, steps, strict=True):
+                if matrix.grad.any():  # A has no gradient while B is zero
+                    gradient = matrix.grad / matrix.grad.norm()
+                    velocity.mul_(MUON_MOMENTUM).add_(gradient)
+                    matrix.data -= rate * step * orthogonalized(gradient + MUON_MOMENTUM * velocity)
+                matrix.grad = None
+
+
+def orthogonalized(matrix):
+    """Move the singular values toward 1 by three Newton-Schulz iterations."""
+    matrix = matrix / matrix.norm()
+    for _ in range(3):
+        gram = matrix @ matrix.T
+        matrix = 3.4445 * matrix + (-4.7750 * gram + 2.0315 * gram @ gram) @ matrix
+    return matrix
+
+
+def weight_scale(weights):
+    """Return the geometric mean of the lengths to which the base model's layers map random unit vectors."""
+    logarithms = []
+    for weight in weights:
+        vectors = torch.randn(8, weight.shape[1], generator=torch.Generator().manual_seed(0))
+        logarithms.append(log((vectors @ weight.T).norm() / vectors.norm()))
+    return exp(sum(logarithms) / len(logarithms))
+
+
+def is_token_layer(name):
+    """Return whether a Llama's layer sees only the token. Its update would list the words of the site's records."""
+    return name.endswith(tuple(f"layers.0.self_attn.{each}_proj" for each in "qkv"))
+
+
+def keep_momentum(layers, last_round):
+    """Continue with the last round's momentum. The merge has rotated the directions, so it is rotated alike."""
+    for name, last in last_round.items():
+        layer = layers[name]
+        rank = len(layer.A)
+        of_inputs = layer.V @ torch.linalg.pinv(last.V)
+        of_outputs = layer.U.T @ torch.linalg.pinv(last.U.T)
+        of_slice = of_inputs[:rank, :rank]
+        A, B, K = last.velocities
+        layer.velocities = [of_slice @ A, B @ of_slice.T, of_outputs @ K @ of_inputs.T]
+
+
+# ---------------------------------------------------------------- the coordinator
+
+
+def update_weight(num_examples, batch_size):
+    """Return a site's weight. It moves with the root of its steps, so a record then counts the same at every site."""
+    steps = num_examples / batch_size / PARTS
+    return round(num_examples * sqrt(4 / max(4, steps)))
+
+
+def server_momentum(num_examples):
+    """Return beta. The more sites there are, the shorter the mean of their changes is."""
+    effective_sites = sum(num_examples) ** 2 / sum(count**2 for count in num_examples)
+    return min(0.7, max(0.0, 1 - sqrt(3 / effective_sites)))
+
+
+def merge(previous, earlier, updates, weights, beta):
+    """Return one layer's next (B, A), from those of the last two global adapters and the sites' trained layers."""
+    B, A = previous
+    W = B @ A
+    P = W.clone()
+    for index in range(len(A)):
+        owners = [(update, weight) for update, weight in zip(updates, weights, strict=True) if len(update.A) > index]
+        for update, weight in owners:
+            change = torch.outer(update.B[:, index], update.A[index]) - torch.outer(B[:, index], A[index])
+            P += weight / sum(weights) * change
+    U = functional.normalize(B, dim=0) if B.any() else updates[0].U
+    for update, weight in zip(updates, weights, strict=True):
+        P += weight / sum(weights) * U @ update.K @ A
+    moved = (P + beta * (P - W) + beta**2 * (W - earlier[0] @ earlier[1])).detach()  # Nesterov's momentum
+    if not moved.any():
+        return previous
+    left, strengths, right = torch.linalg.svd(moved, full_matrices=False)
+    return (left * strengths)[:, : len(A)], right[: len(A)]
+
+
+# ---------------------------------------------------------------- what comes from the service's code
+
+
+def download(manifest, adapter, rank):
+    """Return the layers as a site of this rank starts them. The directions above its rank arrive quantized."""
+    factors = {name: Factors(A.numpy(), B.numpy()) for name, (B, A) in adapter.items()}
+    received = AdapterDistributor(manifest, Adapter(factors, {})).for_rank(rank)
+    layers = {}
+    for module in manifest.spec.modules:
+        parts = [each[module.name] for each in (received.adapter.modules, received.remainder) if each]
+        A = torch.cat([torch.tensor(part.lora_A) for part in parts])
+        B = torch.cat([torch.tensor(part.lora_B) for part in parts], dim=1)
+        strengths = A.norm(dim=1) * B.norm(dim=0)
+        strengths[:rank] = 0
+        # While B is zero, all sites use the same fixed directions.
+        U = functional.normalize(B, dim=0) if B.any() else torch.tensor(directions(module, len(A)).lora_B)
+        trained = [each.clone().requires_grad_() for each in (A[:rank], B[:, :rank], torch.zeros(len(A), len(A)))]
+        velocities = [torch.zeros_like(each) for each in trained]
+        layers[module.name] = Layer(*trained, U, functional.normalize(A, dim=1), strengths.diag(), velocities)
+    return layers
+
+
+def next_batches(manifest, site, number):
+    """Return the next third of the site's shuffled records."""
+    plan = manifest.plan(number, site.client_id)
+    order = site.train[round_blocks(Cursor((number - 1) / PARTS), plan, site.num_examples).indices(plan.seed)]
+    return order.reshape(-1, plan.batch_size).tolist()
+
+
+def tensors_of(adapter):
+    return {name: (torch.tensor(each.lora_B), torch.tensor(each.lora_A)) for name, each in adapter.modules.items()}
