@@ -53,7 +53,7 @@ class TrainingPlan:
     freezes_token_layers: bool = _since("0.8.0", False)
     # Small sites train in only some rounds, and then have more weight (skipping.py).
     skips_rounds: bool = _since("0.8.0", False)
-    # An update's weight is `adapter_steps.step_weight`.
+    # An update's weight is reduced by `adapter_steps.step_weight`.
     has_step_weights: bool = _since("0.8.7", False)
 
     @property

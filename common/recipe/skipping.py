@@ -6,9 +6,6 @@ block is due, and its update has the weight of all those rounds. Its passes and 
 
 from math import ceil
 
-from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.round_plan import blocks_per_part
-
 _TOLERANCE = 1e-6
 
 
@@ -23,12 +20,6 @@ def is_due(blocks: int, *, work_done: float, local_epochs: float) -> bool:
     return after > before
 
 
-def round_weight(plan: TrainingPlan, num_examples: int) -> int:
-    """Return the weight of a site's update.
-
-    It is raised only to that of a site with one block per round, so no plan lets one site dominate a secure sum.
-    """
-    if not plan.skips_rounds:
-        return num_examples
-    blocks = blocks_per_part(num_examples, plan.epoch_parts or 1, plan.batch_size)
-    return round(num_examples * rounds_per_update(blocks, plan.local_epochs))
+def covered_examples(num_examples: int, rounds_covered: float) -> int:
+    """Return the examples that an update stands for, if it covers so many rounds."""
+    return round(num_examples * rounds_covered)

@@ -7,9 +7,9 @@ from math import sqrt
 from raflora.common.lora.basis_sketch import SKETCH_LIMIT, sketch_rank
 from raflora.common.lora.moments import LARGEST
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.adapter_steps import largest_change, step_weight
-from raflora.common.recipe.skipping import round_weight
+from raflora.common.recipe.adapter_steps import largest_change
 from raflora.common.recipe.step_size import core_divisor, muon_reach
+from raflora.common.recipe.update_weight import update_weight
 from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
 from raflora.common.secure_aggregation.quantization import MAX_REFINEMENT, limit_of, steps_of
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
@@ -24,10 +24,11 @@ def training_roster(
     attempt: Attempt, members: Sequence[Member], plan: TrainingPlan, min_organisations: int, *, has_cores: bool
 ) -> Roster:
     """Return the roster. `has_cores` says whether the federation trains core matrices with the slices."""
-    members = [replace(member, num_examples=round_weight(plan, member.num_examples)) for member in members]
-    steps = [steps_in(plan, member.num_examples) for member in members]
-    if all(member.has_step_weights for member in members):
-        members = [replace(member, num_examples=step_weight(plan, member.num_examples)) for member in members]
+    if not all(member.has_step_weights for member in members):  # 0.8.6 must derive the same roster
+        plan = replace(plan, has_step_weights=False)
+    weights = [update_weight(plan, member.num_examples) for member in members]
+    steps = [steps_in(plan, each.examples) for each in weights]
+    members = [replace(member, num_examples=each.weight) for member, each in zip(members, weights, strict=True)]
     roster = Roster(attempt, tuple(members), _limit(plan, max(steps)), min_organisations)
     if not has_cores:
         return roster

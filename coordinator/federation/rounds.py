@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import Any, TypeAlias
 
 from raflora.common.changes.references import MAX_PATCHES, Patch
+from raflora.common.recipe.skipping import covered_examples
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.sums import Sums
@@ -53,6 +54,13 @@ class Update:
     metrics: Mapping[str, float] = field(default_factory=dict)
     training_seconds: float = 0.0
     partial: PartialSteps | None = None  # None: the client took all steps
+    # None: no site skips rounds, or an earlier release multiplied `num_examples` by this number instead.
+    rounds_covered: float | None = None
+
+    @property
+    def covered_examples(self) -> int:
+        """The examples that the update stands for."""
+        return covered_examples(self.num_examples, self.rounds_covered or 1.0)
 
     @property
     def share_of_steps(self) -> float:

@@ -252,8 +252,8 @@ def _submit_update(state: State, request: SubmitUpdate, _now: float) -> Decision
             f"client {request.client_id!r}: num_examples {request.update.num_examples}, but it joined with {declared}"
         )
     training = state.open.training if state.open and state.open.kind is Kind.TRAIN else None
-    weight = round(request.update.num_examples * rounds_covered(state, training, request.client_id))
-    return Outcome.ACCEPTED, (UpdateAccepted(request.client_id, replace(request.update, num_examples=weight)),)
+    covered = rounds_covered(state, training, request.client_id) if training and training.skips_rounds else None
+    return Outcome.ACCEPTED, (UpdateAccepted(request.client_id, replace(request.update, rounds_covered=covered)),)
 
 
 def _submit_evaluation(state: State, request: SubmitEvaluation, _now: float) -> Decision:

@@ -34,7 +34,7 @@ from raflora.common.lora.codec import (
 )
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.modes import TrainedParts
-from raflora.common.recipe.adapter_steps import step_weight
+from raflora.common.recipe.update_weight import update_weight
 from raflora.common.system.blas import single_threaded_blas
 from raflora.common.system.failpoints import reach
 from raflora.common.system.threads import in_threads, num_threads
@@ -116,7 +116,8 @@ def train_loss_of(record: RoundRecord) -> float | None:
     if not reported:
         summed: float | None = json.loads(record.report_json).get("train_loss")
         return summed
-    return sum(u.metrics["train_loss"] * u.num_examples for u in reported) / sum(u.num_examples for u in reported)
+    total = sum(update.covered_examples for update in reported)
+    return sum(update.metrics["train_loss"] * update.covered_examples for update in reported) / total
 
 
 def make_pool(processes: int) -> Executor:
@@ -240,6 +241,7 @@ def _with_missing_moments(report: RoundReport, command: Aggregate, manifest: Man
 
 def _job_of(command: Aggregate, manifest: Manifest, levels: tuple[int, ...], blobs: FileBlobs) -> AggregationJob:
     plan = manifest.plan(command.number, "", training=command.training)
+    weights = [update_weight(plan, c.update.num_examples, c.update.rounds_covered or 1.0) for c in command.inputs]
     return AggregationJob(
         spec=manifest.update_spec,
         wire_dtype=manifest.adapter.wire_dtype,
@@ -251,12 +253,12 @@ def _job_of(command: Aggregate, manifest: Manifest, levels: tuple[int, ...], blo
                 path=blobs.open(c.update.digest),
                 rank=c.rank,
                 scaling=manifest.scaling(c.rank),
-                num_examples=step_weight(plan, c.update.num_examples),
-                steps=manifest.steps(c.update.num_examples, command.training, c.update.partial),
-                core_steps=manifest.core_steps(c.update.num_examples, command.training),
+                num_examples=counted.weight,
+                steps=manifest.steps(counted.examples, command.training, c.update.partial),
+                core_steps=manifest.core_steps(counted.examples, command.training),
                 has_moments=manifest.has_moments(c.rank, c.update.size_bytes),
             )
-            for c in command.inputs
+            for c, counted in zip(command.inputs, weights, strict=True)
         ),
         options=manifest.aggregation.options,
         balances=manifest.balances_slices,

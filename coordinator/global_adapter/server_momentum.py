@@ -18,7 +18,7 @@ def momentum_of(
 
     Round 1's change is not repeated: it is what all sites agree on, so averaging does not shorten it.
     """
-    weights = [each.update.num_examples for each in command.inputs]
+    weights = [each.update.covered_examples for each in command.inputs]
     num_classes = layer.num_classes if (layer := manifest.closed_form_layer) else 0
     beta = coefficient_of(manifest.aggregation.momentum, weights, manifest.recipe, num_classes)
     if not beta or not command.earlier_digest or not make_method(manifest.aggregation.options).averages_changes:

@@ -79,6 +79,7 @@ _OMITTED_DEFAULTS = (
     ',"claims":{}',
     ',"has_data_bases":false',
     ',"partial":null',
+    ',"rounds_covered":null',
     ',"timing":null',
     ',"planning":null',
     ',"passes":null',

@@ -181,7 +181,7 @@ def _passes_in(record: RoundRecord, state: State, manifest: Manifest) -> dict[st
     for each in record.contributions:
         profile = state.clients[each.client_id].profile
         covered = rounds_covered(state, training, each.client_id)
-        examples = profile.batched_examples or max(profile.num_examples, round(each.update.num_examples / covered))
+        examples = profile.batched_examples or max(profile.num_examples, round(each.update.covered_examples / covered))
         whole = planned(examples, 1 if profile.privacy else parts)
         found[each.client_id] = covered * whole * each.update.share_of_steps
     return found

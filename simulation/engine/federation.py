@@ -34,9 +34,9 @@ from raflora.common.lora.statistics_file import (
 )
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection
-from raflora.common.recipe.adapter_steps import step_weight
 from raflora.common.recipe.cursor import Cursor, round_blocks
 from raflora.common.recipe.partial_training import partial_weight
+from raflora.common.recipe.update_weight import update_weight
 from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
 from raflora.common.secure_aggregation.roster import Attempt
 from raflora.common.secure_aggregation.wide_sum import from_wide_words, to_wide_words
@@ -601,12 +601,11 @@ class _FederationDriver:
         if task.blocks is not None:
             self._positions[client_id] = task.blocks.position_after(task.stops_after)
         scaling = task.scaling
-        examples = round(examples * rounds_covered(self.checkpoint.state, opened.training, client_id))
-        steps = manifest.steps(examples, opened.training, cut)
-        core_steps = manifest.core_steps(examples, opened.training)
+        counted = update_weight(task.plan, examples, rounds_covered(self.checkpoint.state, opened.training, client_id))
+        steps = manifest.steps(counted.examples, opened.training, cut)
+        core_steps = manifest.core_steps(counted.examples, opened.training)
         adapter, moments = split_moments(effective(received, scaling=scaling))
-        weight = step_weight(task.plan, examples)
-        return EffectiveUpdate(client_id, adapter, weight, steps, scaling, core_steps, moments, change)
+        return EffectiveUpdate(client_id, adapter, counted.weight, steps, scaling, core_steps, moments, change)
 
     def _is_open(self, opened: OpenRound) -> bool:
         now_open = self.checkpoint.state.open

@@ -78,12 +78,12 @@ def _round_row(key: RunKey, learning_rate: float, record: RoundRecord, body: dic
     report = RoundReport.from_json(body["report"])
     measured = body["simulation"]
     updates = [contribution.update for contribution in record.contributions]
-    num_examples = sum(update.num_examples for update in updates)
+    num_examples = sum(update.covered_examples for update in updates)
     return RoundRow(
         key=key,
         round=record.number,
         learning_rate_now=learning_rate,
-        train_loss=sum(update.metrics.get("train_loss", math.nan) * update.num_examples for update in updates)
+        train_loss=sum(update.metrics.get("train_loss", math.nan) * update.covered_examples for update in updates)
         / num_examples,
         contributors=len(updates),
         rho=report.rho,

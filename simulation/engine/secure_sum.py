@@ -8,8 +8,8 @@ import numpy as np
 from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.modes import TrainedParts
 from raflora.common.recipe.adapter_steps import unclipped_change
-from raflora.common.recipe.skipping import round_weight
 from raflora.common.recipe.step_size import muon_reach
+from raflora.common.recipe.update_weight import update_weight
 from raflora.common.secure_aggregation.quantization import Words, usual_change
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 from raflora.common.secure_aggregation.training_roster import (
@@ -78,7 +78,7 @@ def _member(manifest: Manifest, task: LocalTask, update: Adapter) -> Member:
 
 
 def _kept(manifest: Manifest, task: LocalTask, update: Adapter) -> KeptTraining:
-    steps = steps_in(task.plan, round_weight(task.plan, task.client.num_examples))
+    steps = steps_in(task.plan, update_weight(task.plan, task.client.num_examples).examples)
     return KeptTraining(
         slice=task.adapter,
         update=update,

@@ -19,7 +19,10 @@ def federation(sizes=SIZES, **rounds):
 
 def weights_of(state, name):
     return [
-        each.update.num_examples for record in state.history for each in record.contributions if each.client_id == name
+        each.update.covered_examples
+        for record in state.history
+        for each in record.contributions
+        if each.client_id == name
     ]
 
 

@@ -7,6 +7,7 @@ from coordinators import SPEC
 from planned_runs import settings_with
 
 from raflora.common.recipe.adapter_steps import round_distance, step_weight
+from raflora.common.recipe.update_weight import UpdateWeight, update_weight
 from raflora.common.secure_aggregation.roster import Attempt, Member
 from raflora.common.secure_aggregation.training_roster import training_roster
 from raflora.coordinator.defaults import default_settings
@@ -80,3 +81,10 @@ def test_init_writes_them_only_for_recipe_5(masked):
     assert default_settings(task="causal-lm", masked=masked)["aggregation"]["step_weights"]
     assert "step_weights" not in default_settings(task="causal-lm", masked=masked, recipe="4")["aggregation"]
     assert "step_weights" not in default_settings(task="sequence-classification", masked=masked)["aggregation"]
+
+
+def test_a_secure_sum_derives_the_weight_that_the_coordinator_records():
+    plan = replace(manifest_with().plan(1, ""), local_epochs=1 / 25, skips_rounds=True)
+    assert update_weight(plan, 96) == update_weight(plan, 96, rounds_covered=25) == UpdateWeight(2400, 2400)
+    assert update_weight(plan, 9600) == update_weight(plan, 9600, rounds_covered=1) == UpdateWeight(9600, 4800)
+    assert update_weight(plan, 2400, rounds_covered=1) == UpdateWeight(2400, 2400), "as earlier journals have it"

@@ -21,8 +21,8 @@ from raflora.common.recipe.cursor import Cursor
 from raflora.common.recipe.epoch_parts import plan_for_site
 from raflora.common.recipe.partial_training import TimeLimit, partial_weight, training_seconds
 from raflora.common.recipe.round_plan import min_batches_for
-from raflora.common.recipe.skipping import round_weight
 from raflora.common.recipe.step_size import muon_reach
+from raflora.common.recipe.update_weight import update_weight
 from raflora.common.reports.quantities import INPUT_MOMENTS
 from raflora.common.secure_aggregation.quantization import usual_change
 from raflora.common.secure_aggregation.training_roster import steps_in
@@ -118,7 +118,7 @@ class Training(UploadKind):
         except AdapterMismatch:  # the worker was restarted with another policy on input moments
             raise TaskFailed("update_lost", "the update for secure aggregation was trained under other terms") from None
         await self._keep_position(done)
-        steps = steps_in(plan, round_weight(plan, done.trained.num_examples))
+        steps = steps_in(plan, update_weight(plan, done.trained.num_examples).examples)
         trained = KeptTraining(
             slice=Path((await site.fetch_slice()).slice_path),
             update=self._path,
