@@ -151,7 +151,7 @@ def manifest_of(bed: Testbed, kind: str, words: Sequence[str], global_rank: int)
     settings = _settings(bed, kind, words, global_rank)
     settings["adapter"]["target_modules"] = ["all-linear"]
     settings["model"] = {"base_model": "testbed", "task": TASK}
-    settings["rounds"] = {"evaluate_every": 0, "min_clients": len(bed.sites), "passes": PASSES}
+    settings["rounds"] = {"evaluate_every": 0, "min_clients": min(3, len(bed.sites)), "passes": PASSES}
     settings["rounds"] |= {"num_rounds": _FIXED_ROUNDS} if "dp-site" in words else {}
     settings["rounds"] |= tomllib.loads(round_lengths(TASK)) if kind == "recipe-5" else {}
     constants = []

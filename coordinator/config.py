@@ -253,8 +253,8 @@ class RoundsConfig(Section):
     `raflora init` writes 256 for language models."""
     skip_small_sites: bool = False
     """With `passes`, let a small site train in only some rounds, with the same passes and share of the weight, so that
-    the rounds can be shorter. A round may then have only two sites. Under secure aggregation, a sum keeps
-    `min_organisations` members, so that one dropout repeats the round, and all workers need 0.8.0.
+    the rounds can be shorter. Every round keeps three organizations and `min_clients` sites. Under secure aggregation,
+    it keeps `min_organisations`, so that one dropout repeats the round, and all workers need 0.8.0.
     `raflora init` sets it for language models."""
     adapt_to_size: bool = False
     """With `passes`, let sites that have fewer than 768 records in all use drift correction in place of server
@@ -271,7 +271,8 @@ class RoundsConfig(Section):
     without the built-in certificate authority, for the workers that are still loading. 0: do not wait.
     `raflora init` writes 600."""
     min_clients: int = Field(default=2, ge=1)
-    """Minimum number of active clients required to open a round."""
+    """Minimum number of active clients required to open a round. Neither sampling nor `skip_small_sites` selects
+    fewer."""
     fraction: Share = 1.0
     """Client sampling: the fraction of active clients selected for each round, but never fewer than `min_clients`.
     With 1.0, all active clients take part, except those that `skip_small_sites` leaves out."""

@@ -438,7 +438,8 @@ class CoordinatorService:
         layer = self.context.known_manifest.closed_form_layer
         has_use = self.config.adapter.has_data_bases or (layer is not None and layer.width <= MAX_WIDTH)
         sends = profile.sends_statistics and has_use
-        needs_organisation = sends or self.config.recovery.max_rollbacks or caps_rare_ranks(self.config)
+        counts_organisations = self.config.rounds.skip_small_sites or caps_rare_ranks(self.config)
+        needs_organisation = sends or self.config.recovery.max_rollbacks or counts_organisations
         organisation = self.security.organisation_of(client_id) if needs_organisation else ""
         return replace(profile, sends_statistics=sends, organisation=organisation)
 

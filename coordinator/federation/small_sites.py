@@ -5,13 +5,11 @@ from collections.abc import Sequence
 
 from raflora.common.recipe.round_plan import blocks_per_part
 from raflora.common.recipe.skipping import is_due, rounds_per_update
+from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.coordinator.federation.ranks import shared_rank
-from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.rounds import Contribution, RoundRecord
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Client, Profile, Rules, State
-
-_FEWEST = 2  # organizations in a round, so that none determines the next adapter alone
-_FEWEST_MASKED = 3  # with two, each could derive the other's update from the sum
 
 
 def blocks_of(profile: Profile, rules: Rules, training: Training) -> int:
@@ -22,11 +20,15 @@ def blocks_of(profile: Profile, rules: Rules, training: Training) -> int:
 
 
 def may_skip(rules: Rules, training: Training, clients: Sequence[Client]) -> set[str]:
-    """Return the smallest clients, without which a round still has its quorum, enough organizations and all ranks."""
+    """Return the smallest clients, without which a round still has `min_clients`, three organizations and all ranks.
+
+    In a round of two organizations, each could subtract its own update from the next adapter and get the other's.
+    """
     if not (rules.planning and rules.planning.skips_small_sites) or rules.fraction < 1:
         return set()
-    fewest = max(_FEWEST_MASKED, rules.min_organisations) if rules.masks_updates else _FEWEST
-    rank = shared_rank(rules, clients) if rules.masks_updates else 0
+    fewest = max(MIN_ORGANISATIONS, rules.min_organisations)
+    is_summed = rules.masks_updates or rules.min_organisations  # a simulation adds up secure sums without masks
+    rank = shared_rank(rules, clients) if is_summed else 0
     by_size = sorted(clients, key=lambda client: (-client.profile.num_examples, client.client_id))
     organizations: set[str] = set()
     found: set[str] = set()
@@ -36,7 +38,7 @@ def may_skip(rules: Rules, training: Training, clients: Sequence[Client]) -> set
         has_other_blocks = blocks_of(profile, rules, training) != _nominal_blocks(profile, rules, training)
         if hides_others:
             organizations.add(profile.organisation or client.client_id)
-        elif not has_other_blocks and place - len(found) >= rules.quorum:
+        elif not has_other_blocks and place - len(found) >= rules.min_clients:
             found.add(client.client_id)
     return found if len(organizations) >= fewest else set()
 
@@ -69,15 +71,30 @@ def skipped_rounds(state: State, records: Sequence[RoundRecord]) -> Counter[str]
     skipped = Counter[str]()
     done = 0.0
     for record in records:
-        if (training := record.training) is None:
-            continue
-        if training.skips_rounds:
-            absent = state.clients.keys() - {each.client_id for each in record.contributions}
-            skipped.update(
-                n for n in absent if not _is_due(state.clients[n].profile, state.known_rules, training, done)
-            )
-        done += training.local_epochs
+        skipped.update(_skipped(state, record, done))
+        done += record.training.local_epochs if record.training else 0.0
     return skipped
+
+
+def skipped_in(state: State, number: int) -> set[str]:
+    """Return the clients that skipped a published round as planned."""
+    *earlier, record = (state.history[each - 1] for each in sorted(state.lineage_of(number)))
+    return _skipped(state, record, sum(each.training.local_epochs for each in earlier if each.training))
+
+
+def own_examples(state: State, record: RoundRecord, contribution: Contribution) -> int:
+    """Return an update's examples without the factor for skipped rounds, which earlier releases stored with them."""
+    update = contribution.update
+    if update.rounds_covered is not None:
+        return update.num_examples
+    return round(update.num_examples / rounds_covered(state, record.training, contribution.client_id))
+
+
+def _skipped(state: State, record: RoundRecord, work_done: float) -> set[str]:
+    if (training := record.training) is None or not training.skips_rounds:
+        return set()
+    absent = state.clients.keys() - {each.client_id for each in record.contributions}
+    return {name for name in absent if not _is_due(state.clients[name].profile, state.known_rules, training, work_done)}
 
 
 def _is_due(profile: Profile, rules: Rules, training: Training, work_done: float) -> bool:

@@ -147,7 +147,7 @@ class Rules:
     masks_updates: bool = False  # secure aggregation: a round goes through the steps of `MaskedStep`
     trains_core: bool = False  # every client trains the same core matrices, at the global rank
     exchanges_statistics: bool = False  # the head, or the bases, are computed from the clients' statistics
-    min_organisations: int = 0  # in a secure sum of head statistics, and per rank with `caps_rare_ranks`
+    min_organisations: int = 0  # in a secure sum, and per rank with `caps_rare_ranks`; 0 if no rule counts them
     has_momentum: bool = False  # server momentum: a round also reads the adapter before the latest one
     first_round_seconds: float = 0.0  # how long round 1 waits for invited sites
     continues_schedule: bool = False  # added rounds continue from the current learning rate
@@ -219,7 +219,7 @@ class Profile:
     num_eval_examples: int = 0  # 0: not reported
     privacy: PrivacyClaim | None = None
     sends_statistics: bool = False  # may be asked for head statistics
-    organisation: str = ""  # set by the coordinator, if the client sends head statistics or recovery is on
+    organisation: str = ""  # set by the coordinator, if one of the federation's rules counts organizations
     data: DataSummary | None = None  # None: the worker said nothing about its data
     preprocessing: Preprocessing | None = None  # None: not reported
     min_round_examples: int | None = None  # None: it cannot take short rounds
@@ -473,7 +473,7 @@ class State:
 
     def status_of(self, client: Client) -> str:
         """Return a client's status for display. A client that goes silent after the last round is done, not lost."""
-        is_done = self.phase is Phase.FINISHED and client.membership is Membership.LOST
+        is_done = client.membership is Membership.LOST and self.has_finished and not self.takeable_by(client.client_id)
         if is_done and client.heard_at is not None and self.history:
             last = self.history[-1]
             is_done = client.heard_at >= (last.evaluated_at or last.published_at)

@@ -41,7 +41,10 @@ def initial_workload(
     """Return the whole work of these clients, who take so many seconds per unit, without a round's overhead."""
     planning = rules.planning
     assert planning is not None, "the rounds are planned"  # noqa: S101
-    optional = may_skip(rules, training, clients)
+    # While a site is lost, a smaller one takes its place in every round, so the rounds must be long enough for it.
+    active = [client for client in clients if client.is_active]
+    needed = {client.client_id for client in active} - may_skip(rules, training, active)
+    optional = may_skip(rules, training, clients) - needed
     sites = []
     for client in clients:
         name = client.client_id

@@ -16,6 +16,7 @@ from raflora.coordinator.federation.provenance import site_claims
 from raflora.coordinator.federation.ranks import rare_rank_reason
 from raflora.coordinator.federation.rounds import Assignment, Best, Contribution, Evaluation, Kind, RoundRecord
 from raflora.coordinator.federation.scores import Score, counted_examples, scores_of
+from raflora.coordinator.federation.small_sites import own_examples
 from raflora.coordinator.federation.state import Client, Phase, State, StoppingRules
 from raflora.coordinator.global_adapter.merging import report_from_json, train_loss_of
 from raflora.coordinator.manifest import Manifest, num_rounds_of
@@ -315,7 +316,7 @@ def _round(state: State, manifest: Manifest, record: RoundRecord) -> pb.RoundSum
         rank_99=report.rank_99,
         energy=report.energy,
         energy_lost=report.energy_lost,
-        contributions=[_contribution(state, c, clipped.get(c.client_id)) for c in record.contributions],
+        contributions=[_contribution(state, record, c, clipped.get(c.client_id)) for c in record.contributions],
         furthest=report.clipping.furthest,
         clipped_share=report.clipping.clipped_share,
         # The cost of one transfer per client. The running totals in the status also include retries.
@@ -368,12 +369,14 @@ def _rank_level(rank: int, score: Score) -> pb.RankLevelSummary:
     )
 
 
-def _contribution(state: State, contribution: Contribution, clipped: Clipped | None) -> pb.Contribution:
+def _contribution(
+    state: State, record: RoundRecord, contribution: Contribution, clipped: Clipped | None
+) -> pb.Contribution:
     update = contribution.update
     return pb.Contribution(
         client_id=contribution.client_id,
         lora_rank=contribution.rank,
-        num_examples=update.num_examples,
+        num_examples=own_examples(state, record, contribution),
         digest=update.digest,
         size_bytes=update.size_bytes,
         train_loss=update.metrics.get("train_loss", nan),

@@ -17,7 +17,7 @@ from raflora.common.reports.protection import PrivacyRecord
 from raflora.coordinator.federation.provenance import privacy_record
 from raflora.coordinator.federation.rounds import Contribution, Kind, RoundRecord
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.small_sites import rounds_covered, skipped_rounds
+from raflora.coordinator.federation.small_sites import own_examples, rounds_covered, skipped_rounds
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.workload import evaluation_seconds_left, rounds_left, workload_of
 from raflora.coordinator.manifest import Manifest, training_of
@@ -181,7 +181,7 @@ def _passes_in(record: RoundRecord, state: State, manifest: Manifest) -> dict[st
     for each in record.contributions:
         profile = state.clients[each.client_id].profile
         covered = rounds_covered(state, training, each.client_id)
-        examples = profile.batched_examples or max(profile.num_examples, round(each.update.covered_examples / covered))
+        examples = profile.batched_examples or max(profile.num_examples, own_examples(state, record, each))
         whole = planned(examples, 1 if profile.privacy else parts)
         found[each.client_id] = covered * whole * each.update.share_of_steps
     return found

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence, Set
 
 from raflora.common.text.durations import approximate_duration
 from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.small_sites import skipped_in
 from raflora.coordinator.federation.state import Membership, State
 from raflora.coordinator.watching.participation import (
     Pace,
@@ -78,8 +79,8 @@ def round_warnings(state: State) -> Iterator[tuple[str, str]]:
     if not state.history:
         return
     record = state.history[-1]
-    present = {each.client_id for each in record.contributions}
-    absent = sorted(client.client_id for client in state.enrolled_to_train if client.client_id not in present)
+    expected = {client.client_id for client in state.enrolled_to_train} - skipped_in(state, record.number)
+    absent = sorted(expected - {each.client_id for each in record.contributions})
     if absent and state.known_rules.fraction >= 1:
         share = 100 * share_of_records(state, absent)
         yield (

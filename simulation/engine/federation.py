@@ -207,10 +207,9 @@ def initialize_federation(setup: Setup) -> CheckpointUpdate:
     manifest = setup.manifest
     adapter = manifest.first_adapter()
     driver = _FederationDriver(setup, Checkpoint(State(), 0.0, adapter))
-    rules = replace(manifest.rules, masks_updates=False)
-    has_noised_sums = manifest.protection is Protection.PRIVATE
-    if has_noised_sums:
-        rules = replace(rules, min_organisations=0)  # one client stands for a trusted curator
+    has_noised_sums = manifest.protection is Protection.PRIVATE  # where one client may stand for a trusted curator
+    fewest = manifest.aggregation.min_organisations if manifest.protection is Protection.SECURE else 0
+    rules = replace(manifest.rules, masks_updates=False, min_organisations=fewest)
     driver.ask(Initialize(rules, digest_of(manifest.content), digest_of(encode(adapter))))
     driver.ask(Pause())  # otherwise the first round would invite only the clients that joined first
     for client in setup.population:

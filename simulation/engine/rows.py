@@ -8,7 +8,7 @@ from typing import Any
 from raflora.coordinator.aggregation.forecast import forecast_collapse
 from raflora.coordinator.aggregation.report import RoundReport
 from raflora.coordinator.federation.rounds import RoundRecord
-from raflora.coordinator.federation.state import Phase, State
+from raflora.coordinator.federation.state import Phase, State, part_of
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import has_diverged
@@ -43,6 +43,7 @@ def results_of(run: RunPlan, manifest: Manifest, population: Sequence[SimulatedC
 def _run_row(run: RunPlan, manifest: Manifest, population: Sequence[SimulatedClient], state: State) -> RunRow:
     bodies = [json.loads(record.report_json) for record in state.history]
     census = [(client.rank, client.num_examples) for client in population]
+    cohort = max(manifest.rounds.min_clients, part_of(manifest.rounds.fraction, len(population)))
     return RunRow(
         key=run.key,
         method=run.arm.method,
@@ -52,7 +53,7 @@ def _run_row(run: RunPlan, manifest: Manifest, population: Sequence[SimulatedCli
         global_rank=manifest.adapter.global_rank,
         download_bytes=sum(body["simulation"]["download_bytes"] for body in bodies),
         upload_bytes=sum(body["simulation"]["upload_bytes"] for body in bodies),
-        forecast_factor=forecast_collapse(census, manifest.rounds.min_clients).factor,
+        forecast_factor=forecast_collapse(census, cohort).factor,
         initial_energy_ratio=_initial_energy_ratio([RoundReport.from_json(body["report"]) for body in bodies]),
         seconds=sum(body["simulation"]["seconds"] for body in bodies),
         cpu_seconds=sum(body.get("cpu_seconds") or math.nan for body in bodies),

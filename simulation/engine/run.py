@@ -9,12 +9,14 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
+from math import ceil
 from pathlib import Path
 from typing import Any
 
 from raflora.common.errors import ConfigError, NotFinite, WrongRank
 from raflora.common.modes import Protection
 from raflora.common.recipe.versions import LATEST
+from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
 from raflora.coordinator.config import (
     AdapterConfig,
@@ -144,6 +146,8 @@ def coordinator_config(
         adapter, aggregation = (preset[name] | arm.overrides_of(name) for name in ("adapter", "aggregation"))
     if arm.preset != "init-private":  # its cores are small, whatever the clients could train
         adapter["global_rank"] = max(adapter["global_rank"], *(client.rank for client in population))
+    lengths = preset_round_lengths(arm.preset, experiment.model.task)
+    may_skip = rounds.passes and lengths.get("skip_small_sites") and per_round == len(population)
     return CoordinatorConfig(
         name=experiment.name,
         model=material.model,
@@ -155,14 +159,14 @@ def coordinator_config(
         rounds=RoundsConfig(
             num_rounds=None if rounds.passes else rounds.num_rounds,
             passes=rounds.passes,
-            min_clients=per_round,
+            min_clients=min(per_round, max(MIN_ORGANISATIONS, ceil(rounds.quorum))) if may_skip else per_round,
             fraction=per_round / len(population),
             quorum=rounds.quorum,
             evaluate_every=0,  # the simulation evaluates centrally, on data that no client holds
             max_failures=1,  # the same work on the same slice would diverge again
             max_clients=max(len(population), 1),
             seed=run.key.seed,
-            **preset_round_lengths(arm.preset, experiment.model.task),
+            **lengths,
         ),
         aggregation=AggregationConfig(**aggregation),
         training=experiment.training.model_copy(

@@ -177,7 +177,7 @@ async def test_the_table_scores_the_base_model_with_its_own_output_layer(run):
 
 
 async def test_a_small_site_skips_rounds_of_a_secure_sum_and_is_compared_on_four_records(run):
-    short = ("rounds.min_records=0", "rounds.overhead_share=0.9", "rounds.evaluate_every=0", "rounds.min_clients=4")
+    short = ("rounds.min_records=0", "rounds.overhead_share=0.9", "rounds.evaluate_every=0", "rounds.min_clients=3")
     config = await initialized(
         run, ("--secure-aggregation",), *short, f"rounds.passes={1 / 3}", "evaluation.scored_answers=0"
     )
@@ -187,11 +187,14 @@ async def test_a_small_site_skips_rounds_of_a_secure_sum_and_is_compared_on_four
         sites.append(await joined(run, "d", 96, "compared_prompts=0", *keeps_gain, held_out=7))
         await asyncio.gather(*map(work, sites))
     state = stored(config)
-    first, second = ({each.client_id: each.update.num_examples for each in r.contributions} for r in state.history)
+    first, second = ({each.client_id: each.update.covered_examples for each in r.contributions} for r in state.history)
     assert first == dict.fromkeys("abcd", 192)
     assert second == dict.fromkeys("abc", 192)
     assert read_positions(sites[-1].state_dir, state.manifest_digest) == {1: pytest.approx(1 / 3)}
     assert update_of(sites[-1], "home")
+    for folder in "home", "adapter":
+        record = json.loads((sites[-1].state_dir / folder / "raflora.json").read_text())
+        assert (record["round"], record["num_rounds"]) == (2, 2), "although the site last trained in round 1"
     gain = json.loads((await run("personalize", "d", "--format=json")).out)
     assert gain["num_records"] == 4
     assert not state.reported_gains
