@@ -14,6 +14,7 @@ from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.report import RankPartition, RoundReport
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.explain import has_paused_for_divergence
+from raflora.coordinator.federation.ranks import shared_rank
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.scores import reason_not_counted, rules_in_force
 from raflora.coordinator.federation.state import Client, Phase, RankPolicy, State
@@ -150,11 +151,14 @@ def coverage_warnings(state: State) -> tuple[HealthWarning, ...]:
 
 
 def _missing_owners(state: State, rank: int) -> list[str]:
-    """Return the inactive or failing clients of at least this rank. Active ones may just be new or not sampled."""
+    """Return the inactive or failing clients that would train this rank. Active ones may be new or not sampled."""
+    members = [client for client in state.clients.values() if not client.is_shut_out]
+    if rank > shared_rank(state.known_rules, members):
+        return []  # too few organizations have it for a secure sum, whoever returns
     return [
         f"{client.client_id} ({f'failed: {_failure_reason(client)}' if client.is_active else client.status})"
-        for client in state.clients.values()
-        if client.rank >= rank and not client.profile.evaluates_only and not client.is_shut_out
+        for client in members
+        if client.rank >= rank and not client.profile.evaluates_only and state.status_of(client) != "done"
         if not client.is_active or client.last_failure
     ]
 

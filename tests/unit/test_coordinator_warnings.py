@@ -15,7 +15,7 @@ from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.report import RankPartition, RoundReport
 from raflora.coordinator.federation.requests import Leave, Request, Revoke, SetRank
 from raflora.coordinator.federation.rounds import Contribution, RoundRecord, Update
-from raflora.coordinator.federation.state import REVOKED, Phase, State
+from raflora.coordinator.federation.state import REVOKED, Membership, Phase, State
 from raflora.coordinator.watching.warnings import (
     initialization_warnings,
     training_warnings,
@@ -252,3 +252,17 @@ def test_an_authenticated_federation_warns_if_the_first_worker_decides_the_model
     adapter = config.adapter.model_copy(update={"spec": tmp_path / "spec.json"})
     assert initialization_warnings(config.model_copy(update={"adapter": adapter}), is_founded=False) == ()
     assert initialization_warnings(config_of(tmp_path), is_founded=False) == ()
+
+
+def test_a_site_that_has_finished_is_not_called_lost() -> None:
+    rounds = [record(1), *(record(number, [ADA, BOB, BOB]) for number in (2, 3, 4))]
+    finished = replace(federation(*rounds), open=None, phase=Phase.FINISHED)
+    gone = replace(finished.clients[CEM], membership=Membership.LOST, heard_at=rounds[-1].published_at)
+    assert rank_warnings(finished.with_client(gone)) == []
+    assert len(rank_warnings(finished.with_client(replace(gone, heard_at=gone.heard_at - 1)))) == 1
+
+
+def test_a_rank_that_is_too_rare_for_a_secure_sum_is_not_blamed_on_a_lost_site() -> None:
+    rounds = [record(1), *(record(number, [ADA, BOB, BOB]) for number in (2, 3, 4))]
+    state = after(lost(CEM), start=federation(*rounds))
+    assert rank_warnings(replace(state, rules=replace(state.rules, caps_rare_ranks=True, min_organisations=3))) == []
