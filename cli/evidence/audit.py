@@ -99,7 +99,7 @@ async def audit(
     tested = f"Tested on {datetime.now(UTC).date()}: {what}, of federation {past.federation.load.federation}."
     notes = [
         tested,
-        *_caveats(settings, past, measured),
+        *_caveats(settings, past, measured, is_site_model=adapter is not None and read_origin(adapter).is_site_model),
         *_untrained_records(settings, past, given),
         f"The most exposed records stay at this site: {folder / EXPOSED_FILE}",
     ]
@@ -188,14 +188,17 @@ def _most_exposed(measured: Measurements, found: Findings) -> list[dict[str, Any
     ]
 
 
-def _caveats(settings: WorkerConfig, past: TrainingHistory, measured: Measurements) -> Iterator[str]:
+def _caveats(
+    settings: WorkerConfig, past: TrainingHistory, measured: Measurements, *, is_site_model: bool
+) -> Iterator[str]:
     data = settings.data
     if len({one.person for one in measured.test}) < MIN_TEST_UNITS:
         yield _MORE_TEST_RECORDS
     if not measured.has_persons:
         yield "There is no result per person, because neither data.group_column nor data.group_by is set."
     if budget := settings.policy.privacy:
-        yield _what_the_budget_covers(report_on(settings.state_dir, budget, unit=unit_to_report(settings)))
+        report = report_on(settings.state_dir, budget, unit=unit_to_report(settings))
+        yield _what_the_budget_covers(report, is_site_model=is_site_model)
     if data.opt_out:
         yield "Persons who opted out are not tested, although earlier rounds may have trained on them."
     if data.test:
@@ -220,9 +223,11 @@ def _untrained_records(settings: WorkerConfig, past: TrainingHistory, given: Exp
         yield f"This site's rounds covered {covered} parts of an epoch. {UNTRAINED_RECORDS}"
 
 
-def _what_the_budget_covers(report: PrivacyReport) -> str:
+def _what_the_budget_covers(report: PrivacyReport, *, is_site_model: bool) -> str:
     epsilon = max(report.budget, math.ceil(100 * report.spent - 1e-6) / 100)  # the site may have lowered its budget
     budget = f"This site's privacy budget, epsilon {epsilon:g} per {PrivacyUnit(report.unit, report.group_by)}"
+    if is_site_model:
+        return f"{budget}, does not cover this adapter, which is a site's own model and was trained without noise."
     if report.left.has_exact_training_values:
         return f"{budget}, bounds no attack, because the site has also sent updates or statistics without noise."
     if report.shares_noise:

@@ -169,6 +169,11 @@ class Origin:
     site_adapter: str = ""  # in a site's folder, "together", "home" or "alone"; `global_rank` is then this adapter's
 
     @property
+    def is_site_model(self) -> bool:
+        """Whether a site fitted the adapter to its records after the federation, which it does without noise."""
+        return self.site_adapter in ("home", "alone")
+
+    @property
     def is_evaluated(self) -> bool:
         """Whether the record shows that any of the federation's adapters was scored."""
         has_metrics = self.measured and (self.measured.federated or self.measured.central)

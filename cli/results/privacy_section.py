@@ -43,7 +43,7 @@ def privacy_facts(origin: Origin) -> dict[str, str]:
     if origin.site_adapter:
         facts["Warm start"] = _UNKNOWN
         facts["The federation's protection"] = "see the model card of the operator's export"
-    if origin.site_adapter in ("home", "alone"):
+    if origin.is_site_model:
         facts["Differential privacy"] = "none for this site's records, to which the adapter was fitted without noise"
     if section is not None:
         gone = [site for site in section.sites if site.has_withdrawn]

@@ -184,6 +184,11 @@ async def test_a_private_run_stays_within_its_bound_and_is_not_tested_at_the_ope
     assert not stored(config).clients["a"].is_shut_out
     found = json.loads(await run("audit", "a", "--adapter", "adapter", *JSON, code=1))
     assert all(attack["auc"]["low"] < 1 / (1 + math.exp(-1)) for attack in found["attacks"].values())
+    assert "bounds every attack" in " ".join(found["notes"])
+    record = Path("adapter/raflora.json")
+    record.write_text(json.dumps(json.loads(record.read_text()) | {"site_adapter": "home"}))
+    notes = " ".join(json.loads(await run("audit", "a", "--adapter", "adapter", *JSON, code=1))["notes"])
+    assert ("bounds every attack" in notes, "was trained without noise" in notes) == (False, True)
 
 
 @pytest.mark.nightly
