@@ -240,8 +240,10 @@ def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[s
 
 
 def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
-    """State the site's privacy budget and its unit, or what the lack of one means."""
+    """State who else can read the site's updates, and its privacy budget or what the lack of one means."""
     is_private = handshake.protection is Protection.PRIVATE
+    if not (handshake.protection.is_masked or config.evaluator):  # the members can change after a site has consented
+        yield f"! {disclosure.ROUNDS_OF_TWO}"
     if (budget := config.policy.privacy) is None:
         if is_private and not config.evaluator:
             yield f"! no privacy budget, although the federation proposes epsilon {handshake.epsilon:g}"

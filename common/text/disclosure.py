@@ -56,6 +56,10 @@ MASKING = (
     "for secure aggregation, public keys, encrypted shares of each round's secrets, and, as part of the sum, the share "
     "of values that were clipped"
 )
+ROUNDS_OF_TWO = (
+    "In a federation of two organizations, or a round that the others miss, each of the two can derive the other's "
+    "update from the adapter. Secure aggregation, which needs three, prevents this."
+)
 SKETCHES_SHOW_WORDS = "The basis sketches showed the coordinator most words of up to 256 records per site."
 SHARED_NOISE = "the coordinator follows the protocol and fewer than a third of the sites in each sum collude with it"
 SUMMED = "the coordinator sees this only summed over at least {} organizations"

@@ -11,8 +11,15 @@ from raflora.common.modes import Protection
 from raflora.common.recipe.rules import has_local_pass
 from raflora.common.reports import leakage
 from raflora.common.reports.protection import unit_in_words
+from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.tasks import task_spec
-from raflora.common.text.disclosure import SHARED_NOISE, SKETCHES_SHOW_WORDS, warn_of_listed_words, warn_of_repeating
+from raflora.common.text.disclosure import (
+    ROUNDS_OF_TWO,
+    SHARED_NOISE,
+    SKETCHES_SHOW_WORDS,
+    warn_of_listed_words,
+    warn_of_repeating,
+)
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.claims import weakest
 from raflora.coordinator.federation.explain import has_paused_for_divergence
@@ -195,7 +202,9 @@ def _budget(state: State, config: CoordinatorConfig) -> Answer:
     words = warn_of_listed_words(
         task, is_masked=config.aggregation.protection.is_masked, num_sites=len(sites), num_budgets=len(claims)
     )
-    warnings = tuple(filter(None, (words, repeating)))
+    organizations = {each.profile.organisation or each.client_id for each in state.enrolled_to_train}
+    is_pair = 1 < len(organizations) < MIN_ORGANISATIONS and not config.aggregation.protection.is_masked
+    warnings = tuple(filter(None, (words, repeating, ROUNDS_OF_TWO * is_pair)))
     if claim is None:
         return Answer("no differential privacy", warnings, needs_attention=is_private)
     unit = unit_in_words(claim.unit, claim.group_by)

@@ -63,3 +63,22 @@ def test_the_model_card_and_the_record_say_it_unless_every_site_had_a_budget(num
     origin = replace(ORIGIN, task="seq2seq", protection=ProtectionSummary(True, 3, 3, num_budgets))
     assert warnings_in(*privacy_facts(origin).values()) == expected
     assert warnings_in(*privacy_facts(replace(origin, protection=None)).values()) == [ALL], "nothing was recorded"
+
+
+@pytest.mark.parametrize("site", [{}, {"policy": {"privacy": {"epsilon": 8}}}, {"evaluator": True}], ids=str)
+@pytest.mark.parametrize("min_organisations", [0, 3])
+def test_a_site_consents_to_rounds_of_two_wherever_they_can_occur(site, min_organisations, tmp_path):
+    data = {"train": "chats.jsonl", "test": "held-out.jsonl"}
+    config = WorkerConfig.model_validate({"state_dir": tmp_path, "model": {"path": "tiny"}, "data": data, **site})
+    model = ModelRequest("tiny", "", "causal-lm", (), ("q",), (), 8, 0)
+    lines = privacy_lines(config, HandshakeResult(1, "chats", model, min_organisations=min_organisations))
+    assert any("derive the other's update" in line for line in lines) == (not (min_organisations or config.evaluator))
+
+
+@pytest.mark.parametrize(("organizations", "is_said"), [("abc", False), ("aab", True), ("aaa", False)])
+def test_the_status_of_two_organizations_says_that_each_can_derive_the_others_update(organizations, is_said):
+    state = started()
+    for client, name in zip(list(state.clients.values()), organizations, strict=True):
+        state = state.with_client(replace(client, profile=replace(client.profile, organisation=name)))
+    details = summary_of(state, config_of(), verdict_of(state, 0.1)).protection.details
+    assert any("derive the other's update" in each for each in details) == is_said
