@@ -13,6 +13,7 @@ from pydantic import Field, create_model, field_validator, model_validator
 
 from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS
 from raflora.common.recipe.partial_training import CHECKPOINT_SECONDS
+from raflora.common.recipe.rules import personalizes_with_muon
 from raflora.common.reports.quantities import SWITCHED
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
@@ -574,6 +575,10 @@ class WorkerConfig(Section):
         if self.evaluator and not self.rank:
             return min(self.policy.max_rank, global_rank)
         return self.rank
+
+    def personalizes_with_adamw(self, task: str) -> bool:
+        """Return whether personalization needs the memory for AdamW, even after rounds with Muon."""
+        return self.home != "off" and (bool(self.trainer.script) or not personalizes_with_muon(task))
 
 
 def not_found_hint(name: str) -> str:

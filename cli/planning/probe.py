@@ -283,7 +283,7 @@ def _save_probe(
         memory_bytes=answer.machine.memory_bytes,
         memory_share=space.memory_share,
         trains_core=handshake.trains_core,
-        uses_adapter_muon=handshake.uses_adapter_muon and settings.home == "off",
+        uses_adapter_muon=handshake.uses_adapter_muon and not settings.personalizes_with_adamw(handshake.model.task),
         is_private=settings.policy.privacy is not None,
         measurements=answer.measurements,
         failures=answer.failures,

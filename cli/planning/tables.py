@@ -18,6 +18,7 @@ from raflora.cli.planning.footprint import FLOAT32_BYTES, FRAMEWORK_BYTES
 from raflora.cli.support.formatting import NOTHING, counted, human_seconds, named, percent, plain, rank_range
 from raflora.cli.support.output import open_table
 from raflora.common.modes import Protection
+from raflora.common.recipe.rules import personalizes_with_muon
 from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.manifest import num_rounds_of
 
@@ -334,7 +335,7 @@ def _notes(plan: FederationPlan, assumed: PlanAssumptions) -> list[str]:
         "coordinator, shared by the cohort. The round time excludes evaluation and model loading. The totals exclude "
         "downloads after the last round, for personalization and exports.",
     ]
-    if setting.uses_adapter_muon and not setting.is_private:
+    if setting.uses_adapter_muon and not (setting.is_private or personalizes_with_muon(inputs.config.model.task)):
         rank = plan.levels[-1].rank
         extra = _size(FLOAT32_BYTES * inputs.spec.per_rank * rank)
         notes.append(f'Personalization needs up to {extra} more at rank {rank}, unless a site sets home = "off".')

@@ -4,7 +4,7 @@ from math import sqrt
 
 import numpy as np
 
-from raflora.common.recipe.versions import Recipe
+from raflora.common.recipe.versions import WITH_ADAPTER_MUON, Recipe, recipe_named
 from raflora.common.tasks import task_spec
 
 _ONE_BLOCK = 6 * 32 * 32 + 2  # the size of the gradients with which the private step's constants were chosen
@@ -13,6 +13,11 @@ _ONE_BLOCK = 6 * 32 * 32 + 2  # the size of the gradients with which the private
 def has_local_pass(task: str, recipe: Recipe) -> bool:
     """Return whether a site with the built-in trainer personalizes by one more pass of the rounds' task."""
     return task_spec(task).writes_answers and bool(recipe.ends_with_local_pass)
+
+
+def personalizes_with_muon(task: str) -> bool:
+    """Return whether a site whose rounds use Muon keeps it afterwards. AdamW needs the memory for one more moment."""
+    return has_local_pass(task, recipe_named(WITH_ADAPTER_MUON))
 
 
 def slice_rate(recipe: Recipe, *, corrects_drift: bool) -> float:

@@ -37,8 +37,11 @@ def test_settings_that_only_recipe_4_uses_are_reported(tmp_path, recipe):
 
 
 @pytest.mark.torch
-def test_plan_states_the_memory_of_personalization(tmp_path, capsys):
-    assert main(["plan", str(init(tmp_path)), "--model", str(tmp_path), "--sites", "128x2"]) == 0
+def test_plan_states_the_memory_of_personalization_only_if_it_uses_adamw(tmp_path, capsys):
+    plan = ["plan", str(init(tmp_path)), "--model", str(tmp_path), "--sites", "128x2"]
+    assert main(plan) == 0
+    assert "Personalization needs" not in capsys.readouterr().out
+    assert main([*plan, "--set", "model.task=dpo"]) == 0
     assert "Personalization needs up to 1.8 M" in capsys.readouterr().out  # 4 bytes x 128 x 7 layers x 512
 
 

@@ -89,14 +89,16 @@ def test_a_dry_run_with_muon_allocates_no_state_of_adamw(uses_muon: bool, tmp_pa
     assert set(has_state) == {not uses_muon}
 
 
-def test_a_dry_run_with_muon_leaves_room_for_personalization(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dry_run_leaves_room_only_for_personalization_with_adamw(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "status").write_text("VmHWM: 1024 kB")
     monkeypatch.setattr("raflora.worker.trainer.dry_run._STATUS", tmp_path / "status")
     bench = bench_of(tiny_llama(tmp_path), LLAMA_ORDER)
     muon = replace(run(LLAMA_ORDER, 2), uses_adapter_muon=True)
-    assert measure(replace(bench, personalizes=False), muon, ignore).peak_bytes == MIB
+    assert measure(bench, muon, ignore).peak_bytes == MIB, "the local pass keeps Muon"
     one_moment = sum(each.nbytes for each in bench.model.live.parameters() if each.requires_grad)
-    assert measure(bench, muon, ignore).peak_bytes == MIB + one_moment
+    assert measure(replace(bench, personalizes_with_adamw=True), muon, ignore).peak_bytes == MIB + one_moment
 
 
 def test_a_text_has_the_maximum_length_of_the_model_and_tokenizer(tmp_path: Path) -> None:

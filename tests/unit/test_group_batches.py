@@ -38,3 +38,15 @@ def test_the_group_runs_one_all_reduce_before_activations_fill_the_memory(monkey
     agreement = 5
     gradients_and_loss = 2 + 1 + 1
     assert done == [agreement, gradients_and_loss, "step", agreement, gradients_and_loss]
+
+
+def test_a_single_process_that_leaves_out_gaps_allocates_no_buffer() -> None:
+    class Trainer:
+        accelerator = SimpleNamespace(sync_gradients=True)
+
+        def training_step(self, *_: Any) -> torch.Tensor:
+            return torch.tensor(1.5)
+
+    trainer = for_group(Trainer, Group(size=1), gaps={3})()
+    assert trainer.training_step(torch.nn.Linear(2, 1), {}) == 1.5
+    assert not [name for name, value in vars(trainer).items() if isinstance(value, torch.Tensor)]

@@ -276,5 +276,7 @@ def test_a_rank_that_fits_with_muon_is_not_used_with_adamw(tmp_path: Path) -> No
     assert apply_probe(config, muon).takes_proposal
     with pytest.raises(ConfigError, match=r"optimizer.*raflora probe"):
         apply_probe(config, HANDSHAKE)
+    assert apply_probe(worker(tmp_path), muon).takes_proposal, "the local pass keeps Muon"
+    write_probe(config.state_dir, probe.model_copy(update={"uses_adapter_muon": True, "task": "dpo"}))
     with pytest.raises(ConfigError, match=r"home.*raflora probe"):
-        apply_probe(worker(tmp_path), muon)
+        apply_probe(worker(tmp_path), replace(muon, model=replace(MODEL, task="dpo")))

@@ -46,7 +46,7 @@ class DryRunSetup:
     collator: Collator
     example: Example
     clip: float = 0.0  # the site's DP-SGD clipping norm (DP-SGD steps cost more); 0: no DP-SGD
-    personalizes: bool = False
+    personalizes_with_adamw: bool = False
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ def load_dry_run_setup(config: WorkerConfig, order: ModelOrder) -> DryRunSetup:
     preparation = model.task.prepare(model.folder, model.base, model.labels, config.data)
     clip = config.policy.privacy.clip if config.policy.privacy is not None else 0.0
     example = longest_example(model, config.data.max_length, preparation)
-    bench = DryRunSetup(model, preparation.collator, example, clip, personalizes=config.home != "off")
+    bench = DryRunSetup(model, preparation.collator, example, clip, config.personalizes_with_adamw(order.task))
     # Keep the one-time costs of a process's first step (imports, kernels) out of the measurements.
     _train(bench, DryRun("", order, lora_rank=model.rank, micro_batch=1, steps=1), _ignore)
     return bench
@@ -104,8 +104,8 @@ def put_adapter(model: AdaptedModel, rank: int, frozen_ranks: int = 0, *, has_ex
 
 
 def _personalization_bytes(bench: DryRunSetup, run: DryRun) -> int:
-    """Return what personalization needs beyond the measured step. Its AdamW keeps one moment more than Muon."""
-    if bench.personalizes and run.uses_adapter_muon and not bench.clip:
+    """Return what personalization needs beyond the measured step. AdamW keeps one moment more than Muon."""
+    if bench.personalizes_with_adamw and run.uses_adapter_muon and not bench.clip:
         return torch.float32.itemsize * bench.model.spec.per_rank * run.lora_rank
     return 0
 

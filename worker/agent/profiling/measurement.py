@@ -122,7 +122,7 @@ class Probe(Section):
     trains_core: bool = False
     """Whether the steps trained core matrices, which need the same memory at every site."""
     uses_adapter_muon: bool = False
-    """Whether the memory suffices only for Muon, and not for AdamW, which personalization uses."""
+    """Whether the memory suffices only for Muon, and not for AdamW, with which some tasks personalize."""
     is_private: bool = False
     """Whether the steps used DP-SGD, which is slower."""
     measurements: tuple[Measurement, ...]
@@ -305,7 +305,7 @@ def _settings_mismatch(probe: Probe, config: WorkerConfig) -> str:
     # The user may have copied the proposed micro-batch size into the settings after probing.
     if config.batch_size not in (None, found.micro_batch):
         here["batch_size"] = (probe.memory_batch or found.micro_batch, config.batch_size)
-    if probe.uses_adapter_muon:
+    if probe.uses_adapter_muon and config.personalizes_with_adamw(probe.task):
         here["home"] = ("off", config.home)
     wanted = config.model.device
     if wanted != "auto" and _kind_of(wanted) != _kind_of(probe.device):

@@ -84,7 +84,7 @@ class GroupSteps:
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> torch.Tensor:
         """Accumulate local gradients. After the last micro-batch, sum them over the group and return the batch loss."""
         trained = [p for p in model.parameters() if p.requires_grad]
-        if self._flat is None:
+        if self._flat is None and self.group.size > 1:
             self._flat = torch.zeros(sum(p.numel() for p in trained) + 1, device=trained[0].device)
             self.group.agree()
             self.group.add_up(self._flat)  # NCCL allocates its own memory, outside torch's, on the first all-reduce
@@ -105,8 +105,8 @@ class GroupSteps:
     def _sum(self, trained: Sequence[torch.nn.Parameter], loss: torch.Tensor) -> torch.Tensor:
         """Replace every gradient with its sum over the group, and return the summed loss."""
         flat = self._flat
-        if flat is None:
-            raise RuntimeError("no step was made")
+        if flat is None:  # a single process has the sums already
+            return loss
         places = flat[:-1].split_with_sizes([p.numel() for p in trained])
         flat.zero_()
         for parameter, place in zip(trained, places, strict=True):
