@@ -56,7 +56,7 @@ class EgressEntry:
     words: str = ""
     training: str = ""  # for a DP-SGD update or a noised sum, the digest of its entry in the privacy ledger
     # For a join, the data summary. For an evaluation, its class counts. For an update or a sketch, the number of layers
-    # whose input moments or sketch it holds. Omitted from the line if empty.
+    # whose input moments or sketch it holds. For a gain, the adapter that is kept. Omitted from the line if empty.
     report: Mapping[str, object] = field(default_factory=dict)
 
 

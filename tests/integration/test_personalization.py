@@ -110,6 +110,7 @@ async def test_a_site_gets_a_stock_peft_folder_and_an_accurate_gain_report(
     assert (told.gain.alone, told.gain.home, told.gain.kept) == (gain["alone"], gain["home"], gain["kept"])
     assert status.gains.sites == 1
     assert read_entries(config.state_dir)[0][-1]["metrics"]["alone"] == gain["alone"]
+    assert read_entries(config.state_dir)[0][-1]["report"] == {"kept": gain["kept"]}
     assert right_share(model, side_images(30, 1)) == gain[gain["kept"]] > 0.8
 
     (home / "gain.json").unlink()

@@ -24,7 +24,7 @@ async def send_failure(context: WorkerContext, task: Task, reason: str, message:
 
 async def send_gain(context: WorkerContext, shares: Mapping[str, float], kept: str, metric: str) -> None:
     """Report the gain over local-only training. Tries once, as the coordinator may be gone."""
-    await record_egress(context, EgressEntry("gain", metrics=shares, words=metric))
+    await record_egress(context, EgressEntry("gain", metrics=shares, words=metric, report={"kept": kept}))
     await context.client.report_gain(shares, kept, metric)
 
 

@@ -70,7 +70,7 @@ class SiteCopy:
             given = await fetch_result(context, self._terms, result, None if is_last else download)
             if is_last:  # it may have displaced the last task's adapter
                 await asyncio.to_thread(record_result, context.config.state_dir, result)
-            folder = await asyncio.to_thread(self._write, load, given, name, result.round)
+            folder = await asyncio.to_thread(self._write, load, given, name, polled)
             self._usage = _usage(name, self._task, folder)
             past = await asyncio.to_thread(read_history, context.config.state_dir)
             has_pass = past is not None and past.has_local_pass
@@ -103,7 +103,7 @@ class SiteCopy:
         await fetch_result(self._context, self._terms, last)
         await asyncio.to_thread(record_result, self._context.config.state_dir, last)
 
-    def _write(self, load: Load, given: Evaluate, name: str, number: int | None) -> Path:
+    def _write(self, load: Load, given: Evaluate, name: str, polled: PollResult) -> Path:
         terms = self._terms
         loaded = self._loaded
         contents = ExportContents(
@@ -115,7 +115,8 @@ class SiteCopy:
             sentence=f"A copy of {name}, as this site received it.",
             preprocessing=loaded.preprocessing,
             title="Global adapter",
-            round=number,
+            round=result.round if (result := polled.best or polled.result) else None,
+            last_round=polled.result.round if polled.result else None,
         )
         federation = Federation(load, terms.manifest_digest, terms.wire_dtype.value, terms.global_rank)
         past = read_history(self._context.config.state_dir) or TrainingHistory(federation)  # an evaluator has none

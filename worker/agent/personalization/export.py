@@ -55,7 +55,8 @@ class ExportContents:
     preprocessing: Preprocessing | None = None
     has_baseline: bool = True  # fine-tuning started from a sum with the local-only adapter
     title: str = "Personalized adapter"
-    round: int | None = None  # of the global adapter; None: the last one that this site trained
+    round: int | None = None  # of the global adapter; None: the one that personalization starts from
+    last_round: int | None = None  # of the federation, if the site's history may lack it
 
     @property
     def is_class_prior(self) -> bool:
@@ -97,7 +98,6 @@ def write_personalized(folder: Path, made: ExportContents, past: TrainingHistory
 def _record(made: ExportContents, past: TrainingHistory) -> Mapping[str, Any]:
     """Return the metadata from which `raflora export --from` builds its Origin."""
     federation = past.federation
-    last_round = max(past.plans, default=0)
     return {
         "federation": federation.load.federation,
         "base_model": public_name(made.base_model),
@@ -110,8 +110,8 @@ def _record(made: ExportContents, past: TrainingHistory) -> Mapping[str, Any]:
         "adapter_digest": "",
         "method": _method(made, past),
         "site_adapter": made.kept.value,
-        "round": last_round if made.round is None else made.round,
-        "num_rounds": max(last_round, made.round or 0),
+        "round": past.start_round if made.round is None else made.round,
+        "num_rounds": max(past.last_round, made.round or 0, made.last_round or 0),
         "global_rank": made.adapter.rank,
         "rank": made.adapter.rank,
         "software_version": software_version(),

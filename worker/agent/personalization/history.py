@@ -43,6 +43,12 @@ class ReceivedAdapter:
     lora_rank: int
     scaling: float
     trains_core: bool = False  # whether it holds core matrices, as a task's adapter may; a final adapter is always LoRA
+    round: int | None = None  # of a final adapter, if the coordinator has named it
+
+    @classmethod
+    def of(cls, result: FinalAdapter) -> "ReceivedAdapter":
+        """Return the record of a final adapter."""
+        return cls(result.adapter, result.remainder, result.lora_rank, result.scaling, round=result.round)
 
 
 @dataclass(frozen=True)
@@ -63,6 +69,17 @@ class TrainingHistory:
         if not self.plans or self.settings.trainer.script:
             return False
         return has_local_pass(self.federation.load.order.task, self.plans[max(self.plans)].recipe)
+
+    @property
+    def last_round(self) -> int:
+        """The federation's last round as far as the site knows, which it may have skipped."""
+        return max([*self.plans, (self.newest and self.newest.round) or 0])
+
+    @property
+    def start_round(self) -> int:
+        """The round of the global adapter from which personalization starts."""
+        start = self.best or self.newest
+        return self.last_round if start is None or start.round is None else start.round
 
     @property
     def is_of_own_code(self) -> bool:
@@ -122,15 +139,13 @@ def record_result(state_dir: Path, result: FinalAdapter) -> None:
     """Record the federation's final adapter."""
     past = read_history(state_dir)
     if past is not None:
-        newest = ReceivedAdapter(result.adapter, result.remainder, result.lora_rank, result.scaling)
-        _write(state_dir, replace(past, newest=newest))
+        _write(state_dir, replace(past, newest=ReceivedAdapter.of(result)))
 
 
 def record_best(state_dir: Path, result: FinalAdapter | None) -> None:
     """Record the adapter in BEST, from which a local pass starts, or that there is none."""
     if (past := read_history(state_dir)) is not None:
-        best = ReceivedAdapter(result.adapter, result.remainder, result.lora_rank, result.scaling) if result else None
-        _write(state_dir, replace(past, best=best))
+        _write(state_dir, replace(past, best=ReceivedAdapter.of(result) if result else None))
 
 
 def record_task(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.0) -> None:
