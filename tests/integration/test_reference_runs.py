@@ -1,7 +1,7 @@
 """The federations that a release left in mid-round (tests/reference_runs.py) go on as with it, up to rounding.
 
 Another CPU rounds differently, so no result is stored: the release and today's code each finish a copy, and the output
-is compared. That is every journal event, the adapter, and every entry of the sites'
+is compared. That is every journal event, every round's adapter, and every entry of the sites'
 egress logs, refusal logs and privacy ledgers. Only these are left out:
 
 - The digests of adapters, slices and replicas, and the statistics of a merge, which depend on its rounding.
@@ -53,6 +53,7 @@ BY_ROUNDING = {"adapter_digest", "slice_digest", "replica"}
 COMPRESSED = {"recipe-5-plain": 0.01, "recipe-5-secure": 1e-3}  # tolerances; 0.7.0 expands a change to bfloat16
 COMPRESSED |= {"recipe-5-skipping": 1e-3, "recipe-5-skipping-secure": 1e-3, "recipe-5-few-records": 1e-3}
 COMPRESSED |= {"recipe-5-step-weights-secure": 1e-3}
+COMPRESSED |= {"recipe-5-0.8.9-skipping": 1e-3, "recipe-5-0.8.9-skipping-secure": 1e-3}
 RESULTS = ("HeadComputed", "AdapterPublished")
 UNMASKING = "open"  # the last step of a secure sum
 CONFIRMING = "confirm"  # the consistency round of a sum with shared noise
@@ -93,10 +94,9 @@ def test_a_stored_federation_goes_on_to_the_same_result(mode, release_at, tmp_pa
             then, today = (results_in(tmp_path / copy / stop, num_stored)[0] for copy in ("then", "today"))
             assert today == then
         else:
-            # After a compressed round, similar directions may swap, so that the trainer's noise moves other ones.
-            which = 0 if mode in COMPRESSED else -1
-            then, today = (weights_in(tmp_path / copy / stop, num_stored, which) for copy in ("then", "today"))
-            assert np.linalg.norm(today - then) < COMPRESSED.get(mode, 1e-3) * np.linalg.norm(then)
+            for which in range(len(results_in(tmp_path / "then" / stop, num_stored))):
+                then, today = (weights_in(tmp_path / copy / stop, num_stored, which) for copy in ("then", "today"))
+                assert np.linalg.norm(today - then) <= COMPRESSED.get(mode, 1e-3) * np.linalg.norm(then)
         assert [event["event"] for event in expected["journal"]].count("AdapterPublished") == 3
         assert found.keys() == expected.keys()
         for name, entries in expected.items():
