@@ -1,6 +1,7 @@
 """Real models of transformers, tiny and with random weights, as folders that the worker loads."""
 
 from collections.abc import Mapping, Sequence
+from functools import cache
 from pathlib import Path
 
 import numpy as np
@@ -188,18 +189,8 @@ def tiny_llama(
 
 def save_bpe(folder: Path, *, chat_template: bool = True, pad_token: bool = True) -> None:
     """A byte-level BPE tokenizer of at most LLAMA_VOCABULARY tokens, learnt from sums in words; <s> is 0, </s> is 1."""
-    tokenizer = Tokenizer(models.BPE())
-    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-    tokenizer.decoder = decoders.ByteLevel()
-    learner = trainers.BpeTrainer(
-        vocab_size=LLAMA_VOCABULARY,
-        special_tokens=[BOS, EOS, PAD, *_ROLES],
-        initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
-        show_progress=False,
-    )
-    tokenizer.train_from_iterator((f"{row['question']} {row['answer']}" for row in word_problems(200)), learner)
     fast = PreTrainedTokenizerFast(  # type: ignore[no-untyped-call]
-        tokenizer_object=tokenizer,
+        tokenizer_object=Tokenizer.from_str(_learn_bpe()),
         bos_token=BOS,
         eos_token=EOS,
         pad_token=PAD if pad_token else None,
@@ -222,6 +213,21 @@ def word_problems(count: int, seed: int = 0) -> list[dict[str, str]]:
         question = f"{name} has {one} {thing} and buys {other} more. How many {thing} does {name} have?"
         rows.append({"question": question, "answer": f"{name} has {one} + {other} {thing}.\n#### {one + other}"})
     return rows
+
+
+@cache
+def _learn_bpe() -> str:
+    tokenizer = Tokenizer(models.BPE())
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = decoders.ByteLevel()
+    learner = trainers.BpeTrainer(
+        vocab_size=LLAMA_VOCABULARY,
+        special_tokens=[BOS, EOS, PAD, *_ROLES],
+        initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
+        show_progress=False,
+    )
+    tokenizer.train_from_iterator((f"{row['question']} {row['answer']}" for row in word_problems(200)), learner)
+    return str(tokenizer.to_str())
 
 
 def _save_tokenizer(folder: Path) -> None:

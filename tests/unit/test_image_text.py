@@ -2,8 +2,11 @@
 
 import io
 import json
-from dataclasses import dataclass, replace
+import shutil
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatch
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
@@ -63,7 +66,11 @@ def only(*families: str) -> pytest.MarkDecorator:
 class Site:
     family: str
     folder: Path
-    model: AdaptedModel
+    model_settings: dict[str, Any] = field(default_factory=dict)
+
+    @cached_property
+    def model(self) -> AdaptedModel:
+        return load_model(ModelConfig(path=str(self.folder / "model"), device="cpu", **self.model_settings), ORDER)
 
     def read(self, records: Any = RECORDS, **settings: Any) -> Any:
         file = self.folder / "data.jsonl"
@@ -91,13 +98,21 @@ class Site:
         return str(folder)
 
 
+@pytest.fixture(scope="module")
+def saved_model(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
+    """A family's model, which is built once. Tests change its files, so each gets a copy."""
+    return cache(lambda family: save_vision_model(tmp_path_factory.mktemp(family), family))
+
+
 @pytest.fixture(params=FAMILIES)
-def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
+def site(
+    request: pytest.FixtureRequest, saved_model: Callable[[str], Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Site:
     monkeypatch.chdir(tmp_path)
     save_picture(tmp_path / "a.png", 0)
     save_picture(tmp_path / "b.png", 1, (16, 40))
-    config = ModelConfig(path=str(save_vision_model(tmp_path / "model", request.param)), device="cpu")
-    return Site(request.param, tmp_path, load_model(config, ORDER))
+    shutil.copytree(saved_model(request.param), tmp_path / "model")
+    return Site(request.param, tmp_path)
 
 
 def test_an_example_is_the_stock_prompt_and_only_its_answer_is_trained(site: Site) -> None:
@@ -131,8 +146,9 @@ def test_a_record_has_the_same_loss_in_a_mixed_batch_as_alone(site: Site) -> Non
 @pytest.mark.parametrize("mode", ["checkpointing", "4bit", "private", "probe"])
 def test_the_language_model_and_the_projector_learn_and_the_tower_is_frozen(site: Site, mode: str) -> None:
     changes = {"gradient_checkpointing": mode == "checkpointing", "quantization": "4bit" if mode == "4bit" else "none"}
-    model = load_model(ModelConfig.model_validate({"path": "model", "device": "cpu", **changes}), ORDER)
-    found = replace(site, model=model).read()
+    site = replace(site, model_settings=changes)
+    model = site.model
+    found = site.read()
     examples = [longest_example(model, 100, found.preparation)] * 4 if mode == "probe" else found.data.train
     tower = next(layer for name, layer in model.base.named_modules() if "vis" in name and name.endswith("fc1"))
     has_gradient = set()
