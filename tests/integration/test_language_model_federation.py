@@ -1,15 +1,15 @@
-"""A federation of language models as users start it: two `raflora worker` processes, then `raflora export`."""
+"""A federation of language models as users start it: a coordinator and two workers as processes, then an export."""
 
 import asyncio
 import json
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from coordinators import config_of, observing, serving, to_toml
+from coordinators import CoordinatorProcess, observing, settings_of, to_toml
 from peft import PeftModel
 from tiny_models import tiny_llama, word_problems
 from trainer_fork_server import without_torch
@@ -17,12 +17,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raflora.v1 import status_pb2
 
-pytestmark = [
-    pytest.mark.search,
-    pytest.mark.torch,
-    pytest.mark.slow,
-    pytest.mark.timeout(600),
-]  # two workers import torch
+pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(600)]  # two workers import torch
 SECONDS = 300.0  # a bound, not an expectation
 
 
@@ -53,6 +48,13 @@ def turns(row: dict[str, str]) -> list[dict[str, str]]:
 
 
 @asynccontextmanager
+async def coordinating(folder: Path, settings: dict[str, Any]) -> AsyncIterator[str]:
+    """Run a real `raflora coordinator`, and yield its address."""
+    with closing(CoordinatorProcess(folder, settings)) as process:
+        yield await asyncio.to_thread(process.wait_until_listening)
+
+
+@asynccontextmanager
 async def working(*files: Path) -> AsyncIterator[None]:
     """Run a real `raflora worker` for each file, and stop them all on exit."""
     processes = []
@@ -78,14 +80,14 @@ async def test_two_workers_of_different_ranks_train_a_language_model(tmp_path: P
     # In the chat federation one site has messages and the other questions and answers, which are the same turns.
     ada: dict[str, Any] = {"format": "messages"} if kind == "chat" else {**columns, "packing": True}
     bob = {**columns, "chat": True, "prompt_template": "{prompt}"} if kind == "chat" else columns
-    config = config_of(
+    settings = settings_of(
         tmp_path / "coordinator",
         model={"base_model": "tiny-llama", "task": "causal-lm"},
         adapter={"target_modules": ["all-linear"], "global_rank": 4},
         rounds={"num_rounds": 2, "min_clients": 2, "evaluate_every": 1, "seed": 3},
         training={"learning_rate": 2e-2, "local_steps": 15, "batch_size": 8},
     )
-    async with serving(config) as address, observing(address) as observer:
+    async with coordinating(tmp_path, settings) as address, observing(address) as observer:
         files = [
             site(tmp_path / "ada", 4, model, address, ada),
             site(tmp_path / "bob", 2, model, address, bob),
