@@ -9,7 +9,7 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check 
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup programs check test search test-and-search nightly demo bench bench-rivals bench-worker bench-tasks bench-round load load-growth soak picture rank-collapse theorem proto docs site sbom compose-test clean fuzz kills takeovers hunt flips histories test-deepspeed test-stand-in-gpu test-versions test-rivals
+.PHONY: help setup programs check test search test-and-search nightly slow-tests demo bench bench-rivals bench-worker bench-tasks bench-round load load-growth soak picture rank-collapse theorem proto docs site sbom compose-test clean fuzz kills takeovers hunt flips histories test-deepspeed test-stand-in-gpu test-versions test-rivals
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -60,15 +60,18 @@ RUN_TIER = PATH="$$PATH:$(CURDIR)/.tools/bin" $(BIN)/python -m pytest --numproce
 test: setup  ## the quick tests, without a GPU or Docker: make test JOBS=2
 	$(RUN_TIER) -m "not search and not nightly and not rivals" --in-memory --slowest-files 10 $(PYTEST)
 
-search: setup  ## the long tests that CI runs: whole federations, a kill at every step, the fault matrix
+search: setup  ## the long tests that CI runs: whole federations, a kill at every step, the fault matrix, the listed slow tests
 	$(RUN_TIER) -m "search and not nightly" --in-memory --slowest-files 20 $(PYTEST)
 
 test-and-search: setup  ## both in one run, as in CI, which collects the tests and loads the fork servers only once
 	$(RUN_TIER) -m "not nightly and not rivals" --in-memory --slowest-files 30 $(PYTEST)
 
-nightly: setup  ## the tests that CI omits; resumes an interrupted run: make nightly FILES=tests/scenarios/test_kills.py
+nightly: setup  ## the tests that CI omits for this commit; resumes an interrupted run: make nightly FILES=tests/scenarios/test_kills.py
 	@.ci/install nightly
 	$(RUN_TIER) -m nightly --resume --strict-skips $(PYTEST) $(FILES)
+
+slow-tests: setup  ## move a run's slow tests to the longer tiers: make slow-tests RECORD=runs/tests/test-and-search.jsonl
+	$(BIN)/python tests/slow_tests.py $(or $(RECORD),$(RECORDS)/test.jsonl)
 
 test-versions: setup  ## the oldest and the newest libraries that pyproject.toml allows, each in its own environment, a few minutes
 	$(BIN)/python tests/versions.py

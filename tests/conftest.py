@@ -17,7 +17,7 @@ from trainer_fork_server import forking_trainers
 from raflora.common.settings import TRAINERS_VARIABLE
 from raflora.common.system.memory import freeze_imports
 
-pytest_plugins = ["tiers"]
+pytest_plugins = ["tiers", "slow_tests"]
 
 # One CPU core per test process, and results that do not depend on the thread count. Set before torch is imported.
 os.environ.setdefault("OMP_NUM_THREADS", "1")

@@ -1,12 +1,16 @@
-"""The plugin in tiers.py, on a small project of its own."""
+"""The plugins in tiers.py and slow_tests.py, on a small project of their own."""
 
+import json
 import os
 import subprocess
 import sys
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
+import slow_tests
 import tiers
+from slow_tests import Move
 
 pytestmark = pytest.mark.search
 
@@ -24,22 +28,38 @@ def test_second():
     if os.path.exists("runs/kill"):
         os._exit(9)
 """
+VARIANTS = """
+import pytest
+
+@pytest.mark.parametrize("n", [pytest.param("large", marks=pytest.mark.nightly), *range(20)])
+def test(n): ...
+"""
+QUICK = ("-m", "not search and not nightly")
 
 
 @pytest.fixture
 def project(tmp_path: Path) -> Path:
     subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
     (tmp_path / ".gitignore").write_text("runs\n__pycache__\n")
-    (tmp_path / "pytest.ini").touch()
+    (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -p tiers -p slow_tests -p xdist\n")
     (tmp_path / "runs").mkdir()
+    (tmp_path / "tests").mkdir()
     (tmp_path / "test_a.py").write_text(TESTS)
     return tmp_path
 
 
 def run_pytest(project: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    return run_python(project, "-m", "pytest", *arguments)
+
+
+def run_python(project: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, "PYTHONPATH": str(Path(tiers.__file__).parent), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [sys.executable, "-m", "pytest", "-p", "tiers", "-p", "xdist", *arguments]
+    command = [sys.executable, *arguments]
     return subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True, check=False)
+
+
+def collect(project: Path, *arguments: str) -> set[str]:
+    return {line for line in run_pytest(project, "--collect-only", "-q", *arguments).stdout.split() if "::" in line}
 
 
 def read_calls(project: Path) -> list[str]:
@@ -116,3 +136,61 @@ def test_files_with_long_tests_run_first(project: Path) -> None:
     )
     order = run_pytest(project, "--collect-only", "-q").stdout.split()[:3]
     assert order == ["test_b.py::test_short", "test_b.py::test_long", "test_a.py::test_first"]
+
+
+@pytest.mark.parametrize("processes", ["-n0", "-n2"])
+def test_a_listed_test_leaves_the_quick_tier_and_is_counted(project: Path, processes: str) -> None:
+    (project / slow_tests.LIST).write_text("search test_a.py::test_second\nsearch test_removed.py::test\n")
+    run = run_pytest(project, *QUICK, "--record=runs/record.jsonl", processes)
+    assert run.returncode == 0
+    assert read_calls(project) == ["first"]
+    assert "omitted: 1 of `make search`." in run.stdout
+    run_pytest(project, "--record=runs/record.jsonl", processes)
+    assert {result.tier for result in tiers.read_record(project / "runs/record.jsonl")} == {"test", "search"}
+
+
+def test_ci_keeps_the_first_slow_variant_and_nightly_has_those_that_it_omits(project: Path) -> None:
+    (project / "test_a.py").write_text(VARIANTS)
+    first, *further = variants = [f"test_a.py::test[{n}]" for n in range(20)]
+    (project / slow_tests.LIST).write_text("".join(f"rotate {test}\n" for test in variants))
+    author = ("-c", "user.name=Ada", "-c", "user.email=ada@example.org", "-c", "commit.gpgsign=false")
+    subprocess.run(["git", *author, "commit", "--quiet", "--allow-empty", "-m", "Start"], cwd=project, check=True)
+    commit = int(subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=project), 16)
+    in_ci = {first, *(test for test in further if slow_tests.is_selected(test, commit))}
+    assert collect(project, "-m", "search and not nightly") == in_ci
+    assert collect(project, "-m", "nightly") == {"test_a.py::test[large]", *variants} - in_ci
+
+
+def test_a_rotated_variant_is_selected_once_in_a_rotation() -> None:
+    assert sum(slow_tests.is_selected("test_a.py::test[1]", commit) for commit in range(slow_tests.ROTATION)) == 1
+
+
+def test_the_list_does_not_move_the_recipe_pins(project: Path) -> None:
+    pins = "tests/unit/test_recipe_pins.py"
+    assert Path(slow_tests.__file__).parents[1].joinpath(pins).is_file()
+    (project / pins).parent.mkdir()
+    (project / pins).write_text("def test(): ...")
+    (project / slow_tests.LIST).write_text(f"search {pins}::test")
+    assert collect(project, *QUICK, pins) == {f"{pins}::test"}
+
+
+def test_an_update_adds_slow_tests_and_removes_only_missing_ones(project: Path) -> None:
+    (project / "test_b.py").write_text(VARIANTS)
+    (project / slow_tests.LIST).write_text("search test_a.py::test_first\nsearch test_a.py::test_renamed\n")
+    results = [
+        tiers.Result("test_a.py::test_first", "passed", 0.01, ""),
+        tiers.Result("test_a.py::test_second", "passed", 9, ""),
+        tiers.Result("test_b.py::test[0]", "passed", 9, "", waited_seconds=8.99),
+        tiers.Result("test_b.py::test[1]", "failed", 9, ""),
+        tiers.Result("test_b.py::test[2]", "passed", 0.2, ""),
+        tiers.Result("test_b.py::test[3]", "passed", 9, ""),
+    ]
+    (project / "record").write_text("".join(json.dumps(asdict(result)) + "\n" for result in results))
+    assert run_python(project, slow_tests.__file__, "record").returncode == 0
+    expected = dict.fromkeys(("test_a.py::test_first", "test_a.py::test_second", "test_b.py::test[2]"), Move.SEARCH)
+    expected["test_b.py::test[3]"] = Move.ROTATE
+    assert slow_tests.read_list(project / slow_tests.LIST) == expected
+
+    (project / "test_a.py").write_text("1 / 0")
+    assert "cannot be collected" in run_python(project, slow_tests.__file__, "record").stderr
+    assert slow_tests.read_list(project / slow_tests.LIST) == expected

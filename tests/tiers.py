@@ -1,4 +1,4 @@
-"""A pytest plugin for CI and `make nightly`: it records durations, reports by file, resumes a run and forbids skips."""
+"""A pytest plugin for the tiers: it records durations, counts omitted tests, resumes a run and forbids skips."""
 
 import hashlib
 import json
@@ -7,7 +7,7 @@ import shutil
 import subprocess
 import tempfile
 from collections import Counter, defaultdict
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -32,6 +32,8 @@ EXPECTED_SKIPS = (
 )
 MEMORY = Path("/dev/shm")
 MIN_MEMORY_BYTES = 8 << 30  # the files of all tests stay until the run ends
+_SCHEDULER_STATISTICS = Path("/proc/thread-self/schedstat")
+_WAITED_BEFORE = pytest.StashKey[float]()
 _OUTCOMES = ("failed", "skipped", "passed")  # of a test's setup, call and teardown, the first in this order counts
 
 
@@ -43,6 +45,13 @@ class Result:
     outcome: str
     seconds: float
     code: str  # the digest of the working tree, in a run that can be resumed
+    tier: str = "test"  # the target of `make` that runs it
+    waited_seconds: float = 0.0  # the part of `seconds` for which other work had the cores
+
+    @property
+    def own_seconds(self) -> float:
+        """About the duration on an idle machine. The waits of other threads and processes are still included."""
+        return self.seconds - self.waited_seconds
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -63,6 +72,7 @@ def pytest_configure(config: pytest.Config) -> None:
         config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
     if config.option.resume and not config.option.record:
         raise pytest.UsageError("--resume needs --record")
+    config.pluginmanager.register(OmittedTests(), "omitted-tests")
     if config.option.record and not hasattr(config, "workerinput"):
         config.pluginmanager.register(Recorder(config), "recorder")
 
@@ -82,8 +92,19 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    item.stash[_WAITED_BEFORE] = _read_waited_seconds()
+    return (yield)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
+    if report.when == "teardown":  # xdist passes a report's attributes on to the recorder
+        report.for_record = {
+            "tier": tier_of(item),
+            "waited_seconds": round(_read_waited_seconds() - item.stash[_WAITED_BEFORE], 3),
+        }
     _fail_unexpected_skip(item.config, report)
     return report
 
@@ -97,18 +118,45 @@ def pytest_make_collect_report(
     return report
 
 
+class OmittedTests:
+    """Counts the deselected tests of each tier, and reports them. With xdist, only the workers collect tests."""
+
+    def __init__(self) -> None:
+        self._counts: Counter[str] = Counter()
+
+    def pytest_deselected(self, items: Sequence[pytest.Item]) -> None:
+        self._counts.update(map(tier_of, items))
+
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        getattr(session.config, "workeroutput", {})["omitted"] = dict(self._counts)
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_testnodedown(self, node: Any) -> None:
+        self._counts |= Counter(getattr(node, "workeroutput", {}).get("omitted", {}))  # a crashed worker has no output
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        if self._counts:
+            counts = ", ".join(f"{count} of `make {tier}`" for tier, count in self._counts.most_common())
+            terminalreporter.line(f"Tests that this run omitted: {counts}.")
+
+
 class Recorder:
     """Appends each result to the record as it arrives. With xdist, only the controlling process has a recorder."""
 
     def __init__(self, config: pytest.Config) -> None:
         self._file: Path = config.option.record
         self._code = digest_tree(config.rootpath) if config.option.resume else ""
-        earlier = _read_record(self._file) if config.option.resume else []
+        earlier = read_record(self._file) if config.option.resume else []
         self._results = {result.test: result for result in earlier if result.code == self._code}
         self._phases: defaultdict[str, list[pytest.TestReport]] = defaultdict(list)
         self.passed_before = {test for test, result in self._results.items() if result.outcome == "passed"}
         self._file.parent.mkdir(parents=True, exist_ok=True)
         self._file.write_text("".join(map(_format_line, self._results.values())), encoding="utf-8")
+
+    @property
+    def results(self) -> Iterable[Result]:
+        return self._results.values()
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_configure_node(self, node: Any) -> None:
@@ -121,7 +169,8 @@ class Recorder:
             return  # the last report is the teardown's, or xdist's about a crashed worker
         phases = self._phases.pop(report.nodeid)
         outcome = min((phase.outcome for phase in phases), key=_OUTCOMES.index)
-        result = Result(report.nodeid, outcome, round(sum(phase.duration for phase in phases), 3), self._code)
+        seconds = round(sum(phase.duration for phase in phases), 3)
+        result = Result(report.nodeid, outcome, seconds, self._code, **getattr(report, "for_record", {}))
         self._results[result.test] = result
         with self._file.open("a", encoding="utf-8") as file:
             file.write(_format_line(result))
@@ -132,11 +181,23 @@ class Recorder:
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
         terminalreporter.section("files, slowest first")
-        for line in format_files(self._results.values())[: config.option.slowest_files]:
+        for line in format_files(self.results)[: config.option.slowest_files]:
             terminalreporter.line(line)
         if self.passed_before:
             terminalreporter.line(f"{len(self.passed_before)} tests passed earlier on this code and did not run again.")
         terminalreporter.line(f"Each test's outcome and duration: {self._file}")
+
+
+def tier_of(item: pytest.Item) -> str:
+    """The target of `make` that runs the test."""
+    marks = {mark.name for mark in item.iter_markers()}
+    tiers = {"rivals": "test-rivals", "nightly": "nightly", "search": "search"}
+    return next((tier for mark, tier in tiers.items() if mark in marks), "test")
+
+
+def read_record(file: Path) -> list[Result]:
+    lines = file.read_text(encoding="utf-8").splitlines(keepends=True) if file.exists() else []
+    return [Result(**json.loads(line)) for line in lines if line.endswith("\n")]  # a kill can cut the last line short
 
 
 def digest_tree(root: Path) -> str:
@@ -184,9 +245,12 @@ def _fail_unexpected_skip(config: pytest.Config, report: pytest.TestReport | pyt
         )
 
 
-def _read_record(file: Path) -> list[Result]:
-    lines = file.read_text(encoding="utf-8").splitlines(keepends=True) if file.exists() else []
-    return [Result(**json.loads(line)) for line in lines if line.endswith("\n")]  # a kill can cut the last line short
+def _read_waited_seconds() -> float:
+    """How long this thread has waited for a core since it started. Only Linux tells."""
+    try:
+        return int(_SCHEDULER_STATISTICS.read_bytes().split()[1]) / 1e9
+    except OSError:
+        return 0.0
 
 
 def _format_line(result: Result) -> str:
