@@ -17,7 +17,9 @@ UNUSED = {  # the fields that a federation without the newer features does not w
         "training": True,
         "quantity": True,
         "change_bounds": True,
-        "assignments": {"__all__": {"confirmation": True, "confirms": True, "claim": True, "update": {"partial"}}},
+        "assignments": {
+            "__all__": {"confirmation": True, "confirms": True, "claim": True, "update": {"partial", "rounds_covered"}}
+        },
     },
     "rules": {
         "exchanges_statistics": True,
@@ -37,7 +39,7 @@ UNUSED = {  # the fields that a federation without the newer features does not w
                 ("pooled", "training", "is_discarded", "sums", "withheld", "claims", "has_other_sites"), True
             ),
             "has_new_records": True,
-            "contributions": {"__all__": {"update": {"partial"}}},
+            "contributions": {"__all__": {"update": {"partial", "rounds_covered"}}},
         }
     },
     "clients": {
