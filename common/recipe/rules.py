@@ -12,7 +12,7 @@ _ONE_BLOCK = 6 * 32 * 32 + 2  # the size of the gradients with which the private
 
 def has_local_pass(task: str, recipe: Recipe) -> bool:
     """Return whether a site with the built-in trainer personalizes by one more pass of the rounds' task."""
-    return task_spec(task).writes_answers and bool(recipe.ends_with_local_pass)
+    return task_spec(task).writes_answers and recipe.ends_with_local_pass
 
 
 def personalizes_with_muon(task: str) -> bool:

@@ -36,16 +36,13 @@ class Recipe:
     corrected_step: float = 2.0  # corrected sites stay close to each other, which allows longer steps
     corrected_sites: float = 10.0  # fewer sites average out less of the longer steps' noise
     corrected_slice_rate: float = 0.3  # a slice drifts out of the core's span, where nothing corrects it
-    drift_includes_slice: float = 0.0  # 1: the slice's change counts too, and the directions need not be orthogonal
 
     # Aggregation
-    weighs_by_steps: float = 1.0  # 0: a large site counts twice in the cores, by its weight and by its distance
-    step_weights_for_all: float = 1.0  # 0: only for the tasks with `step_weights` (defaults.py)
+    weighs_by_steps: bool = True  # False: a large site counts twice in the cores, by its weight and by its distance
+    step_weights_for_all: bool = True  # False: only for the tasks with `step_weights` (defaults.py)
     sites_without_momentum: float = 3.0  # so few sites fit their records without it, and overfit with it
     few_classes_sites: float = 3.0  # the same for a closed-form head with fewer than `few_classes` classes
     max_momentum: float = 0.7  # with more, the adapter overshoots in the few rounds that a federation has
-    nesterov_momentum: float = 0.0  # 1: the sites start from where the momentum will carry the adapter
-    clips_by_factor: float = 0.0  # 1: lora_A, lora_B and the cores are each judged against their own median
     unclipped_layers: float = 4.0  # with more layers, none comes near `largest_step`, so a secure site clips earlier
     muon_headroom: float = 1.5  # Newton-Schulz overshoots by a fifth, and a site may round its number of records
 
@@ -92,11 +89,21 @@ class Recipe:
     orthogonal_half_signal: float = 1.0  # takes the place of `half_step_signal`
 
     # Input moments (common/lora/moments.py) and bases from the data
-    uses_moments: float = 0.0  # 1: with a merge by moments, Muon whitens by them, and cores are not weighted by steps
+    uses_moments: bool = False  # with a merge by moments, Muon whitens by them, and cores are not weighted by steps
     whitened_slope: float = 1.3  # takes the place of `max_slope`, over the root of the number of cores
     unrelated_cores: float = 72.0  # more cores do not raise that bound, since a deep model would then oscillate
     whitened_step: float = 1.6  # the factor on Muon's step, which whitening shortens where it would do harm
     data_bases_step: float = 0.6  # the factor without whitening between bases from the data, where a step does more
+
+    # The rules that recipe 5, a language model's default, turns on
+    drift_includes_slice: bool = False  # the slice's change counts too, and the directions need not be orthogonal
+    nesterov_momentum: bool = False  # the sites start from where the momentum will carry the adapter
+    clips_by_factor: bool = False  # lora_A, lora_B and the cores are each judged against their own median
+    unit_rows: bool = False  # a slice's lora_A has rows of unit length; False: both factors have equal lengths
+    keeps_momentum: bool = False  # a site keeps Muon's momentum between rounds
+    splits_epochs: bool = False  # `training.epoch_parts` applies even without input moments
+    transfers_changes: bool = False  # `adapter.transfer = "changes"` applies
+    ends_with_local_pass: bool = False  # a site personalizes by one more pass of the rounds' task
 
     # `training.optimizer = "muon"` (adapter_steps.py). A step is a spectral norm over the learning rate.
     weight_step: float = 0.0  # of lora_B, relative to the base model's weights
@@ -106,21 +113,16 @@ class Recipe:
     largest_step: float = 0.0  # the largest root mean square of a step's entries; it defines a secure sum's words
     full_round_steps: float = 4.0  # the noise of S steps grows with sqrt(S), so a round with more takes shorter ones
     orthogonalizations: float = 3.0  # more would also raise a gradient's weakest directions, which are mostly noise
-    unit_rows: float = 0.0  # 1: a slice's lora_A has rows of unit length; 0: both factors have equal lengths
 
     # Momentum that a site keeps between rounds (kept_momentum.py)
-    keeps_momentum: float = 0.0
     momentum_projection: float = 8.0  # the values per direction from which the next round estimates their rotation
     momentum_ridge: float = 1e-3  # of that estimate, relative to a direction's squared length
 
     # Rounds (round_plan.py) and their transfers
-    splits_epochs: float = 0.0  # 1: `training.epoch_parts` applies even without input moments
     min_round_blocks: float = 4.0  # at the largest site, since AdamW starts anew in each round
     overhead_share: float = 0.1  # of a round's time, for transfers and aggregation
     full_rate_rounds: float = inf  # the noise of R rounds grows with sqrt(R), so a longer run has a lower rate
     few_records: float = 768.0  # for `rounds.adapt_to_size`; fewer do not fill three rounds of 256
-    transfers_changes: float = 0.0  # 1: `adapter.transfer = "changes"` applies
-    ends_with_local_pass: float = 0.0  # 1: a site personalizes by one more pass of the rounds' task
 
 
 FIRST = Recipe()
@@ -132,14 +134,14 @@ _THIRD = replace(_SECOND, few_classes_sites=10.0)
 _FOURTH = replace(
     _THIRD,
     # Between bases from the data, steps without whitening learn little but the directions with the most variance.
-    uses_moments=1.0,
+    uses_moments=True,
     # A private step on all blocks is too short to add anything to a head if all of its noise counts.
     size_power=0.5,
     min_step_signal=3.0,
     # On all blocks of an encoder, slices of a high rank destroy the features at the rate that suits two blocks.
     full_rate_layers=12.0,
     # Regression, DPO, seq2seq and speech show no consistent gain from step weights.
-    step_weights_for_all=0.0,
+    step_weights_for_all=False,
 )
 # Slices learn as fast as cores, without a sketch, moments, whitening or a slope.
 _FIFTH = replace(
@@ -150,18 +152,18 @@ _FIFTH = replace(
     max_rank_factor=4.0,
     core_share=0.5,
     largest_step=16.0,
-    unit_rows=1.0,
-    keeps_momentum=1.0,
-    nesterov_momentum=1.0,
-    clips_by_factor=1.0,
-    drift_includes_slice=1.0,
+    unit_rows=True,
+    keeps_momentum=True,
+    nesterov_momentum=True,
+    clips_by_factor=True,
+    drift_includes_slice=True,
     # It gains more from short rounds, and moves fewer bytes in each.
-    splits_epochs=1.0,
+    splits_epochs=True,
     min_round_blocks=1.0,
     overhead_share=0.25,
     full_rate_rounds=20.0,
-    transfers_changes=1.0,
-    ends_with_local_pass=1.0,
+    transfers_changes=True,
+    ends_with_local_pass=True,
 )
 VERSIONS: Mapping[str, Recipe] = {
     "1": FIRST,
@@ -211,14 +213,14 @@ def _read_by_sites(recipe: Recipe) -> dict[str, object]:
 def recipe_named(name: str) -> Recipe:
     """Return the recipe for a version, or for an experiment's "VERSION FIELD=VALUE ...". Raises ConfigError.
 
-    Manifests and plans of 0.4.0 and earlier have no name, which stands for version 1.
+    A switch is 0 or 1. Manifests and plans of 0.4.0 and earlier have no name, which stands for version 1.
     """
     version, *overrides = name.split() or ["1"]
     if version not in VERSIONS:
         raise ConfigError(f"recipe {version!r}: this release knows {', '.join(VERSIONS)}; upgrade raflora")
     changes = dict(override.split("=") for override in overrides)
-    known = [field.name for field in fields(Recipe)]
+    known = {field.name: bool if field.type is bool else float for field in fields(Recipe)}
     try:
-        return replace(VERSIONS[version], **{key: float(value) for key, value in changes.items()})
-    except (TypeError, ValueError):
+        return replace(VERSIONS[version], **{key: known[key](float(value)) for key, value in changes.items()})
+    except (KeyError, ValueError):
         raise ConfigError(f"recipe: {' '.join(overrides)}; expected numbers for some of {', '.join(known)}") from None
