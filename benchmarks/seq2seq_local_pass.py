@@ -1,7 +1,7 @@
 """A language model's local pass beside the fine-tuning of other tasks: `python -m benchmarks.seq2seq_local_pass DATA`.
 
 Both follow the same federation, the default of the experiment `rules-seq2seq`, with a test split at each site.
-This task has no loss per record, so every site goes three quarters of the way to the end of its pass.
+This task has no loss per record, so every site goes half of the way to the end of its pass.
 """
 
 import argparse

@@ -74,11 +74,11 @@ def test_the_export_computes_the_trained_slice_the_remainder_and_the_core():
 @pytest.mark.parametrize(
     ("losses", "alone", "expected"),
     [
-        ((4, 3, 2, 1), [], Choice(Kept.HOME, 1.0)),
-        ((4, 1, 2, 3), [], Choice(Kept.HOME, 0.5)),
-        ((1, 2, 3, 4), [], Choice(Kept.TOGETHER, 0.5)),
-        ((4, 3, 2, 1), [0.1, 1.7] * 3, Choice(Kept.HOME, 1.0)),
-        ((4, 3, 2, 1), [0.8, 0.9] * 3, Choice(Kept.ALONE, 1.0)),
+        ((4, 2, 1), [], Choice(Kept.HOME, 0.75)),
+        ((4, 1, 2), [], Choice(Kept.HOME, 0.5)),
+        ((1, 2, 3), [], Choice(Kept.TOGETHER, 0.5)),
+        ((4, 2, 1), [0.1, 1.7] * 3, Choice(Kept.HOME, 0.75)),
+        ((4, 2, 1), [0.8, 0.9] * 3, Choice(Kept.ALONE, 0.75)),
     ],
 )
 def test_the_lowest_loss_wins_but_the_baseline_only_with_a_clear_lead(losses, alone, expected):
@@ -86,18 +86,18 @@ def test_the_lowest_loss_wins_but_the_baseline_only_with_a_clear_lead(losses, al
     assert choose_by_loss(by_fraction, alone) == expected
 
 
-@pytest.mark.parametrize("other", [0.0, 0.5, 1.0])
-def test_one_odd_record_does_not_move_a_site_from_the_usual_fraction(other):
-    losses = {fraction: [2.0] * 7 for fraction in FRACTIONS} | {0.75: [1.0] * 7}
-    odd = losses | {other: [1.1] * 6 + [0.0]}
-    assert np.mean(odd[other]) < 1.0
-    assert choose_by_loss(odd) == Choice(Kept.HOME, 0.75)
-    steady = choose_by_loss(losses | {other: [0.9] * 6 + [1.1]})
-    assert steady == (Choice(Kept.HOME, other) if other else Choice(Kept.TOGETHER, 0.75))
+@pytest.mark.parametrize("other", [0.0, 0.75])
+def test_only_a_clear_lead_moves_a_site_from_half_of_the_way(other):
+    losses = {fraction: [2.0] * 7 for fraction in FRACTIONS} | {0.5: [1.0] * 7}
+    unsteady = losses | {other: [0.9] * 5 + [1.1] * 2}
+    assert np.mean(unsteady[other]) < 1.0
+    assert choose_by_loss(unsteady) == Choice(Kept.HOME, 0.5)
+    steady = choose_by_loss(losses | {other: [0.9] * 6 + [1.0]})
+    assert steady == (Choice(Kept.HOME, other) if other else Choice(Kept.TOGETHER, 0.5))
 
 
-@pytest.mark.parametrize(("count", "kept"), [(1, Kept.HOME), (2, Kept.HOME), (3, Kept.TOGETHER)])
-def test_a_choice_needs_three_records(count, kept):
+@pytest.mark.parametrize(("count", "kept"), [(0, Kept.HOME), (1, Kept.HOME), (3, Kept.HOME), (4, Kept.TOGETHER)])
+def test_a_choice_needs_four_records(count, kept):
     assert choose_by_loss({fraction: [1 + fraction] * count for fraction in FRACTIONS}).kept is kept
 
 

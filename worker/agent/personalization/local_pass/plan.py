@@ -18,9 +18,10 @@ from raflora.worker.agent.personalization.recipe import Stage, single_run
 from raflora.worker.agent.personalization.selection import MIN_CLEAR_VALUES, mean_difference, share
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 
-FRACTIONS = (0.0, 0.5, 0.75, 1.0)  # of the way from the global adapter to the end of the pass
-_USUAL_FRACTION = 0.75  # the whole way overfits where the sites share a task, and half is too little where they do not
-_MIN_CHOOSING = 3  # fewer records give no usable standard error
+# Of the way from the global adapter to the end of the pass. The last quarter hardly helps the site's own records, and
+# the further it goes, the more the adapter forgets of the other sites' records.
+FRACTIONS = (0.0, 0.5, 0.75)
+USUAL_FRACTION = 0.5
 _MIN_STEPS = 128  # a small site has had little weight in the global adapter, and needs more than one short pass
 _MAX_PASSES = 2
 _LONG_BASELINE = 400  # steps; beyond these, its rate grows with them, because Muon's step shrinks with their root
@@ -111,13 +112,13 @@ def interpolated(start: SiteAdapter, update: Adapter, fraction: float) -> SiteAd
 def choose_by_loss(losses: Mapping[float, Sequence[float]], alone: Sequence[float] = ()) -> Choice:
     """Choose by each validation record's loss at each of FRACTIONS.
 
-    A small site has only a few such records, so another fraction must lead the usual one by a standard error.
-    The local-only adapter knows nothing of the other sites' records, so it must be clearly better.
+    These records are few, and do not show what an adapter forgets. So a site leaves the usual fraction only for one
+    that is clearly better, and the same holds for the local-only adapter.
     """
     if not any(losses.values()):
-        return Choice(Kept.HOME, _USUAL_FRACTION)
+        return Choice(Kept.HOME, USUAL_FRACTION)
     ranked = sorted(_with_evidence(losses), key=lambda fraction: share(losses[fraction]))
-    personalized = next(filter(None, ranked), 1.0)
+    personalized = next(filter(None, ranked), USUAL_FRACTION)
     if alone and _is_clearly_lower(alone, than=losses[ranked[0]]):
         return Choice(Kept.ALONE, personalized)
     return Choice(Kept.HOME if ranked[0] else Kept.TOGETHER, personalized)
@@ -137,13 +138,11 @@ def _is_clearly_lower(losses: Sequence[float], *, than: Sequence[float]) -> bool
 
 
 def _with_evidence(losses: Mapping[float, Sequence[float]]) -> list[float]:
-    """Return the usual fraction, and those that lead it. After a diverged pass, there is only the global adapter."""
-    if _USUAL_FRACTION not in losses:
+    """Return the usual fraction, and those that clearly lead it. A diverged pass leaves only the global adapter."""
+    if USUAL_FRACTION not in losses:
         return list(losses)
-    if len(losses[_USUAL_FRACTION]) < _MIN_CHOOSING:
-        return [_USUAL_FRACTION]
-    leads = {fraction: mean_difference(losses[_USUAL_FRACTION], than=own) for fraction, own in losses.items()}
-    return [_USUAL_FRACTION, *(fraction for fraction, lead in leads.items() if lead.mean > lead.standard_error)]
+    usual = losses[USUAL_FRACTION]
+    return [USUAL_FRACTION, *(fraction for fraction, own in losses.items() if _is_clearly_lower(own, than=usual))]
 
 
 def _with_core(name: str, own: Factors, rest: Factors, core: Array) -> Factors:

@@ -28,6 +28,11 @@ NO_TIME = (
     f"The local-only baseline did not fit into {_LIMIT}, so the gain over training alone is not known. "
     f"To add it, run `raflora personalize STATE_DIR --set {_LIMIT}=0` after the worker has exited."
 )
+_FORGOTTEN = {
+    Kept.HOME: "It knows the other sites' topics less well than the global adapter, which no site can measure.",
+    Kept.ALONE: "It knows nothing that the other sites have taught.",
+}
+_USE_GLOBAL = "For questions that are unlike your records, use the global adapter in STATE_DIR/adapter."
 
 
 def time_sentence(own: Stage, alone: Stage | None, seconds_per_step: float, *, is_cut: bool) -> str:
@@ -49,6 +54,8 @@ def ready_sentence(choice: Choice) -> str:
 def gain_of(choice: Choice, scores: Mapping[str, Evaluated], num_held_out: int, notes: Sequence[str]) -> Gain:
     """Return the gain from each model's scores on the test records. There are none if too few are held out."""
     kept = f"This site keeps the {TITLES[choice.kept].lower()}."
+    if forgotten := _FORGOTTEN.get(choice.kept):
+        kept += f" {forgotten} {_USE_GLOBAL}"
     if not scores:
         reason = no_comparison(num_held_out, too_few_to_compare(has_local_pass=True))
         return Gain(" ".join([reason, *notes, kept]), choice.kept)
