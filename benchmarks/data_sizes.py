@@ -1,6 +1,7 @@
 """A language model's recipes beside pooled training and two baselines: `python -m benchmarks.data_sizes DATA`.
 
-The real sites of a source (real_sources.py) train the testbed (testbed.py) for three passes. An arm is one of
+The real sites of a source (real_sources.py) train the testbed (testbed.py) for three passes, which recipe 5 may
+double. An arm is one of
 
   pooled RATE     one machine with all records at the global rank: AdamW with warmup and linear decay
   alone RATE      each site does that with its own records at its own rank, and is scored on its own records
@@ -56,6 +57,7 @@ from raflora.worker.agent.personalization.recipe import local_only, single_run
 from raflora.worker.trainer.quiet import silence_libraries
 
 PASSES = 3
+HOLDOUT = 0.1  # of a site's records, as by default
 _FIXED_ROUNDS = 9
 _BATCH_SIZE = 8
 _HELD_OUT = 600  # validation records, and as many test records
@@ -107,18 +109,23 @@ def run(bed: Testbed, arm: str, global_rank: int) -> dict[str, Any]:
 
 
 def federate(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -> FinishedFederation:
-    """Run all rounds of a federated arm."""
+    """Run all rounds of a federated arm. If it is evaluated, the checkpoint has its best adapter, which sites get."""
     manifest = manifest_of(bed, kind, words, global_rank)
     sites = [replace(site, rank=min(site.rank, manifest.adapter.global_rank)) for site in bed.sites]
+    sites = [replace(site, validation=site.validation[: ceil(HOLDOUT * site.num_examples)]) for site in sites]
     speeds = {site.client_id: _SLOW_LINK for site in sites} if "slow-link" in words else {}
     work: Any = _WithPrivateSite(bed, is_full_rate="full-rate" in words) if "dp-site" in words else bed.work
     setup = Setup(manifest, _shuffled(sites) if "iid" in words else sites, work, speeds=speeds)
     checkpoint = initialize_federation(setup).checkpoint
+    evaluated = {}
     while not checkpoint.is_over:
         checkpoint = publish_next(setup, checkpoint).checkpoint
+        if checkpoint.state.is_evaluation_due:
+            evaluated[checkpoint.state.round] = checkpoint.adapter
     if checkpoint.state.is_paused:
         raise SystemExit(f"{kind}: {checkpoint.state.pause_reason}")
-    return FinishedFederation(setup, checkpoint)
+    best = checkpoint.state.best
+    return FinishedFederation(setup, replace(checkpoint, adapter=evaluated[best.round]) if best else checkpoint)
 
 
 class _WithPrivateSite:
@@ -151,7 +158,7 @@ def manifest_of(bed: Testbed, kind: str, words: Sequence[str], global_rank: int)
     settings = _settings(bed, kind, words, global_rank)
     settings["adapter"]["target_modules"] = ["all-linear"]
     settings["model"] = {"base_model": "testbed", "task": TASK}
-    settings["rounds"] = {"evaluate_every": 0, "min_clients": min(3, len(bed.sites)), "passes": PASSES}
+    settings["rounds"] = {"min_clients": min(3, len(bed.sites)), "passes": PASSES}
     settings["rounds"] |= {"num_rounds": _FIXED_ROUNDS} if "dp-site" in words else {}
     settings["rounds"] |= tomllib.loads(round_lengths(TASK)) if kind == "recipe-5" else {}
     constants = []
@@ -160,6 +167,8 @@ def manifest_of(bed: Testbed, kind: str, words: Sequence[str], global_rank: int)
             settings[name] |= change
         else:
             constants.append(f"{name}={change}")
+    if settings["rounds"].get("max_passes", 0) <= settings["rounds"]["passes"]:  # no evaluation could extend the run
+        settings["rounds"]["evaluate_every"] = 0
     config = CoordinatorConfig.model_validate({"name": "testbed", **settings})
     constants += ["unit_rows=1"] * ("unit-rows" in words)
     manifest = Manifest.of(config, bed.work.spec, bed.work.base_model_digest)

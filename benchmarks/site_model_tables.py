@@ -78,10 +78,12 @@ def print_tables(rows: Sequence[Row]) -> None:
         shown = {"alone, each site's best": alone} if alone else {}
         for arm, row in sorted(setting.arms.items()):
             shown[arm] = row["sites"]
-            if "rounds" in row:
+            if "rounds" in row and "global-only" not in arm:
                 shown[f"  global adapter of {arm}, {row['rounds']} rounds"] = global_adapter(row["sites"])
         table = []
         for title, sites in shown.items():
             ratios = [f"{sites[name]['test'] / each['test']:.2f}" for name, each in alone.items()]
-            table.append([title, *(f"{mean(sites, figure):.3f}" for figure in figures), " ".join(ratios)])
+            known = next(iter(sites.values()))
+            cells = (f"{mean(sites, figure):.3f}" if figure in known else "-" for figure in figures)
+            table.append([title, *cells, " ".join(ratios)])
         print_table((f"{model}, {source}, {records} records", *figures, "test over alone, largest site first"), table)

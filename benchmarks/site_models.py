@@ -1,7 +1,7 @@
 """The model that each site takes home, beside training alone and pooled: `python -m benchmarks.site_models DATA`.
 
 The real sites of a source train the testbed (testbed.py). The largest has ten times the records of the smallest, and
-every second one, including the smallest, has an eighth of the global rank. Every arm makes the same passes in all:
+every second one, including the smallest, has an eighth of the global rank. An arm is one of
 
   base              no training; it also scores each site's most frequent training answer
   pooled RATE       one machine with all records at the global rank, with AdamW
@@ -10,22 +10,24 @@ every second one, including the smallest, has an eighth of the global rank. Ever
   default           what `raflora init` writes, then each site's local pass and its choice, without the baseline
   fedavg RATE       the mean of factors at the smallest rank, then the same local pass
 
+The baselines take the steps of a default run of three passes and its local pass, or with `long` of six passes.
 The last two take the words of data_sizes.py, such as `secure` or `rounds.overhead_share=0.1`.
 They also take these:
 
   with-baseline     each site also trains its local-only baseline, and keeps it if it is clearly better, like a worker
+  global-only       no site makes its local pass
   full-ranks        a control in which every site has the global rank
-  raised-rate       a control in which the step of a long local pass does not shrink with its length
 
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 
 import argparse
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import cycle
-from math import ceil, sqrt
+from math import ceil
 from pathlib import Path
 from statistics import mode
 from tempfile import TemporaryDirectory
@@ -36,7 +38,7 @@ import numpy as np
 from benchmarks import testbed
 from benchmarks.common.resumable_arms import run_missing_arms
 from benchmarks.common.unpadded_work import UnpaddedWork
-from benchmarks.data_sizes import PASSES, federate, manifest_of, pairs_by_site, trained_alone
+from benchmarks.data_sizes import HOLDOUT, PASSES, federate, manifest_of, pairs_by_site, trained_alone
 from benchmarks.real_sources import SOURCES
 from benchmarks.site_model_tables import CHAT_MODEL, print_tables
 from benchmarks.testbed_sites import GLOBAL_RANK, Testbed, load_splits
@@ -45,25 +47,27 @@ from raflora.common.lora.core_matrix import with_remainder
 from raflora.common.recipe.defaults import RECIPE_5
 from raflora.common.recipe.epoch_parts import parts_of
 from raflora.common.telemetry.logs import set_up_logs
+from raflora.common.telemetry.metric_names import LOSS
+from raflora.coordinator.federation.scores import scores_of
+from raflora.coordinator.federation.state import State
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.data.population import SimulatedClient, pooled_client
 from raflora.simulation.engine.local_pass import SimulatedSite
 from raflora.simulation.engine.personalization import rounds_of
 from raflora.worker.agent.personalization.local_pass.plan import (
+    LocalPlan,
     SiteAdapter,
     local_steps,
     plan_for,
     untrained,
 )
-from raflora.worker.agent.personalization.recipe import Stage
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.trainer.quiet import silence_libraries
 
 _SIZE_RATIO = 10
 _HELD_OUT = {testbed.MODEL: (80, 150), CHAT_MODEL: (20, 100)}  # the most validation and test records of a site
-_CHOOSING_SHARE = 1 / 30  # a site chooses by as few validation records as its default holdout would give it
+_CHOOSING_SHARE = HOLDOUT / 3  # a site chooses by as few validation records as its default holdout would give it
 _MIN_CHOOSING = 4
-_SHORT_PASS = 128  # steps
 _SAME_PASSES = (f"training.epoch_parts={RECIPE_5.parts}", "splits_epochs=1")  # see _total_steps
 _SETTING = ("model", "source", "records")
 
@@ -96,7 +100,7 @@ def run(bed: Testbed, arm: str) -> dict[str, Any]:
     if kind == "base":
         return {"sites": {site.client_id: _trivial_figures(bed, site) for site in bed.sites}}
     rate = float(words[0])
-    steps = [_total_steps(site) for site in bed.sites]
+    steps = [_total_steps(site, RECIPE_5.max_passes if "long" in words else PASSES) for site in bed.sites]
     if kind == "pooled":
         models = [trained_alone(bed, pooled_client(bed.sites), rate, steps=sum(steps))]
     else:
@@ -117,11 +121,11 @@ def site_sizes(available: Mapping[str, int], total: int) -> dict[str, int]:
     raise SystemExit(f"with these sizes, the source has {most.sum()} short records, but {total} are needed")
 
 
-def _total_steps(site: SimulatedClient) -> int:
+def _total_steps(site: SimulatedClient, passes: float) -> int:
     """Return the site's steps with the default. Records that are too few for all parts of an epoch are repeated."""
     records = site.num_examples
     size = RECIPE_5.batch_size
-    passes = PASSES * RECIPE_5.parts / len(parts_of(records, RECIPE_5.parts, size))
+    passes *= RECIPE_5.parts / len(parts_of(records, RECIPE_5.parts, size))
     return round(passes * ceil(records / size)) + local_steps(records, size)
 
 
@@ -133,31 +137,47 @@ def _federated(bed: Testbed, kind: str, words: Sequence[str]) -> dict[str, Any]:
     handout = AdapterDistributor(default, adapter if kind == "default" else _widened(bed, adapter))
     sites = {}
     for site in bed.sites:
-        rounds = rounds_of(finished, site)
-        planned = plan_for(rounds if kind == "default" else [default.plan(1, "")], site.num_examples)
-        stage = _with_raised_rate(planned.own) if "raised-rate" in words else planned.own
-        baseline = planned.alone if "with-baseline" in words else None
         got = handout.for_rank(site.rank)
         received = SiteAdapter(got.adapter, got.remainder)
-        few = site.validation[: max(_MIN_CHOOSING, ceil(_CHOOSING_SHARE * site.num_examples))]
-        choosing = replace(site, validation=few)
-        choice, found = SimulatedSite(bed.work, choosing).personalize(received, stage, baseline)
+        if "global-only" in words:
+            sites[site.client_id] = _figures(bed, site, received, with_others=False)
+            continue
+        rounds = rounds_of(finished, site)
+        planned = plan_for(rounds if kind == "default" else [default.plan(1, "")], site.num_examples)
         sites[site.client_id] = {
-            **_figures(bed, site, found[choice.kept]),
-            "global": _figures(bed, site, received),
-            **({"baseline": _figures(bed, site, found[Kept.ALONE])} if Kept.ALONE in found else {}),
-            "kept": choice.kept,
-            "fraction": choice.fraction,
+            **_personalized(bed, site, received, planned, words),
             "federated_steps": sum(plan.local_steps for plan in rounds),
-            "pass_steps": stage.plan.local_steps,
         }
-    return {"rounds": finished.checkpoint.state.round, "sites": sites}
+    return {**_costs(finished.checkpoint.state), "sites": sites}
 
 
-def _with_raised_rate(stage: Stage) -> Stage:
-    plan = stage.plan
-    factor = sqrt(max(1.0, plan.local_steps / _SHORT_PASS))
-    return replace(stage, plan=replace(plan, learning_rate=plan.learning_rate * factor))
+def _personalized(
+    bed: Testbed, site: SimulatedClient, received: SiteAdapter, planned: LocalPlan, words: Sequence[str]
+) -> dict[str, Any]:
+    stage = planned.own
+    baseline = planned.alone if "with-baseline" in words else None
+    few = site.validation[: max(_MIN_CHOOSING, ceil(_CHOOSING_SHARE * site.num_examples))]
+    choice, found = SimulatedSite(bed.work, replace(site, validation=few)).personalize(received, stage, baseline)
+    return {
+        **_figures(bed, site, found[choice.kept]),
+        "global": _figures(bed, site, received),
+        **({"baseline": _figures(bed, site, found[Kept.ALONE])} if Kept.ALONE in found else {}),
+        "kept": choice.kept,
+        "fraction": choice.fraction,
+        "pass_steps": stage.plan.local_steps,
+    }
+
+
+def _costs(state: State) -> dict[str, Any]:
+    reports = [json.loads(record.report_json) for record in state.history]
+    traffic = sum(each["simulation"]["download_bytes"] + each["simulation"]["upload_bytes"] for each in reports)
+    return {
+        "rounds": state.round,
+        "passes": state.training and state.training.passes,
+        "megabytes": round(traffic / 1e6, 1),
+        "clipped": sum(len(each["report"]["clipping"]["clipped"]) for each in reports),
+        "losses": {r.number: round(scores_of(r).federated.metrics[LOSS], 4) for r in state.history if r.evaluations},
+    }
 
 
 def _widened(bed: Testbed, adapter: Adapter) -> Adapter:
@@ -176,10 +196,10 @@ def _trivial_figures(bed: Testbed, site: SimulatedClient) -> dict[str, float]:
     return {**_figures(bed, site, base), "constant": round(test.count(mode(train)) / len(test), 4)}
 
 
-def _figures(bed: Testbed, site: SimulatedClient, model: SiteAdapter) -> dict[str, float]:
+def _figures(bed: Testbed, site: SimulatedClient, model: SiteAdapter, *, with_others: bool = True) -> dict[str, float]:
     count = max(len(each.validation) for each in bed.sites) // 4
     others = np.concatenate([each.test[:count] for each in bed.sites if each is not site])
-    splits = {"validation": site.validation, "test": site.test, "others": others}
+    splits = {"validation": site.validation, "test": site.test, **({"others": others} if with_others else {})}
     scores = {name: SimulatedSite(bed.work, site).scores(model, examples) for name, examples in splits.items()}
     means = {name: np.mean(each.losses) for name, each in scores.items()} | {"right": scores["test"].outcomes.mean()}
     return {"records": site.num_examples, "rank": site.rank, **{k: round(float(v), 4) for k, v in means.items()}}

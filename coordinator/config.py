@@ -244,6 +244,10 @@ class RoundsConfig(Section):
     """Passes over each site's records. The coordinator divides them into rounds by the sites' sizes, speeds and links,
     unless `num_rounds`, `training.local_steps`, `training.warmup_steps` or a `training.local_epochs` other than 1 is
     set. With client sampling, a site makes only its `fraction` of them."""
+    max_passes: float | None = Field(default=None, ge=0.001, le=10_000)
+    """With `passes`, double them, up to this number, if the validation loss has fallen by 5 % during their second
+    third. It needs evaluations, and does not apply with a time limit, a privacy budget, the rule for few records, or
+    passes that were changed during the run. `raflora init` writes 6 for language models, unless you give `--passes`."""
     overhead_share: float | None = Field(default=None, ge=0.01, le=0.9)
     """With `passes`, the share of the time that transfers and aggregation may take. A larger share gives more and
     shorter rounds, and more traffic. The default is 0.25 with `training.optimizer = "muon"`, and otherwise 0.1."""
@@ -401,11 +405,12 @@ class MethodConfig(Section):
 class AggregationConfig(MethodConfig):
     """Aggregation of the clients' updates into the next global adapter."""
 
-    step_weights: bool = False
-    """Weight an update by about the root of its records, so that a record counts the same at every site. Without it, a
-    large site has more weight and also takes more steps. It applies only with `training.optimizer = "muon"`, and not
-    with `local_steps` or under the rule for few records. `raflora init` sets it for a language model. A secure sum with
-    a worker of 0.8.6 or earlier is weighted by records, with a warning."""
+    step_weights: bool | Literal["balanced"] = False
+    """How far each site moves the global adapter. `"balanced"`: with the root of its records, so that a small site's
+    topic is learned too. `true`: with its records. `false`: more than that, since a large site has more weight and also
+    takes more steps. It applies only with `training.optimizer = "muon"`, and not with `local_steps` or under the rule
+    for few records. `raflora init` writes `"balanced"` for a language model. A secure sum with a worker of 0.8.9 or
+    earlier uses a rule that this worker knows, with a warning."""
     masked: bool = False
     """Enable secure aggregation (SecAgg): the coordinator learns only sums of updates, never an individual update.
     Requires the method `raflora-factors` or `core`, and at least three organizations."""

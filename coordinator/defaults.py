@@ -72,7 +72,7 @@ _SHRINKAGE = """\
 shrinkage = {rule:<21} # a rank that few sites train moves less; see `raflora docs method`
 """
 _STEP_WEIGHTS = """\
-step_weights = true               # a record counts the same at a small site as at a large one
+step_weights = "balanced"         # a site counts by the root of its records, so that small sites' topics are learned
 """
 _MOMENTUM = """\
 momentum = "auto"                 # server momentum, chosen from the numbers of sites and classes
@@ -98,6 +98,8 @@ epoch_parts = {parts:<19} # the fewest rounds that share a pass over a site's re
 _FROZEN_LAYERS = """\
 freeze_token_layers = true        # the update of a layer that sees only the token would list the records' words
 """
+_MAX_PASSES = """
+max_passes = {passes:<20} # the run makes up to this many if its validation loss clearly falls"""
 _MIN_RECORDS = """
 min_records = {records:<19} # per round, at all sites together; a smaller round lists more of its words"""
 _SKIPPING = """
@@ -252,7 +254,9 @@ def round_lengths(task: str, recipe: RecipeChoice = "5", *, has_own_passes: bool
     """Return the further lines of [rounds], each after a line break, that say how the rounds are planned."""
     row = new_defaults(task, recipe)
     smallest = _MIN_RECORDS.format(records=row.min_round_records) if row.min_round_records else ""
-    return smallest + _SKIPPING * row.skips_small_sites + _SIZING * (row.optimizer == "muon" and not has_own_passes)
+    adapts = row.optimizer == "muon" and not has_own_passes
+    most = _MAX_PASSES.format(passes=row.max_passes) if adapts else ""
+    return most + smallest + _SKIPPING * row.skips_small_sites + _SIZING * adapts
 
 
 def private_rounds(num_classes: int, passes: float | None = None) -> str:

@@ -87,6 +87,7 @@ _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
         "skip_small_sites",
         "min_records",
         "adapt_to_size",
+        "max_passes",
     },
 }
 
@@ -512,12 +513,13 @@ class Manifest:
             uses_adapter_muon=uses_adapter_muon(self),
             skips_rounds=training.skips_rounds,
             has_step_weights=self._has_step_weights(training),
+            balances_sites=self._has_step_weights(training) and self.aggregation.step_weights == "balanced",
         )
 
     def _has_step_weights(self, training: Training) -> bool:
         """With `local_steps`, all sites move equally far. The rule for few records corrects their drift instead."""
         applies = uses_adapter_muon(self) and not (training.local_steps or training.has_few_records)
-        return self.aggregation.step_weights and applies
+        return bool(self.aggregation.step_weights) and applies
 
     @property
     def rules(self) -> Rules:
@@ -648,6 +650,7 @@ def _planning_of(source: Manifest | CoordinatorConfig) -> Planning:
         skips_small_sites=source.rounds.skip_small_sites,
         min_records=source.rounds.min_records or None,
         few_records=int(recipe.few_records) if adapts else None,
+        max_passes=source.rounds.max_passes,
     )
 
 
@@ -694,7 +697,7 @@ def transfers_changes(source: Manifest | CoordinatorConfig) -> bool:
     """Return whether `adapter.transfer = "changes"` applies."""
     adapter = source.adapter
     is_possible = adapter.gives_whole_adapter and not adapter.merges_by_moments
-    return adapter.transfer == "changes" and is_possible and bool(recipe_of(source).transfers_changes)
+    return adapter.transfer == "changes" and is_possible and recipe_of(source).transfers_changes
 
 
 def caps_rare_ranks(source: Manifest | CoordinatorConfig) -> bool:

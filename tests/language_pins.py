@@ -57,12 +57,18 @@ SETTINGS_OF_0_8_9 = {
     },
 }
 _UNEQUAL = (36, 30, 24, 24, 24)  # the first two take more than four steps in a round, and so get step weights
+_SECURE = {"method": "raflora-factors", "masked": True, "secure_reports": True}
+_SHORT_ROUNDS = {"rounds": {"passes": 2 / 3, "min_records": 8}}
+_UNCOMPRESSED = {"adapter": {"wire_dtype": "float32", "transfer": "values"}}
+_BALANCED = {"step_weights": "balanced"}  # what `init` writes since 0.9.0
 CASES = {  # the sites' records, and the changes of the settings
     "plain": (_UNEQUAL, {}),
-    "secure": (_UNEQUAL, {"aggregation": {"method": "raflora-factors", "masked": True, "secure_reports": True}}),
-    "skipping": ((48, 48, 48, 24, 48), {"rounds": {"passes": 2 / 3, "min_records": 8}}),
+    "secure": (_UNEQUAL, {"aggregation": _SECURE}),
+    "skipping": ((48, 48, 48, 24, 48), _SHORT_ROUNDS),
     "few records": (_UNEQUAL, {"rounds": {"adapt_to_size": True}}),
-    "uncompressed": (_UNEQUAL, {"adapter": {"wire_dtype": "float32", "transfer": "values"}}),
+    "uncompressed": (_UNEQUAL, _UNCOMPRESSED),
+    "balanced, uncompressed": (_UNEQUAL, {**_UNCOMPRESSED, "aggregation": _BALANCED}),
+    "balanced, secure, skipping": ((48, 48, 48, 24, 48), {**_SHORT_ROUNDS, "aggregation": _SECURE | _BALANCED}),
 }
 _NUM_RECORDS = 216
 _PROJECTIONS = 32
@@ -77,7 +83,8 @@ def setup_of(case):
     rows = np.split(np.arange(_NUM_RECORDS), np.cumsum(sizes))
     sites = [SimulatedClient(f"site{n}", rank, rows[n], rows[n][:0]) for n, rank in enumerate(RANKS)]
     setup = Setup(manifest, sites, work)
-    return with_recipe(setup, "momentum_projection=99 momentum_ridge=1e-9") if case == "uncompressed" else setup
+    # Nor are the directions shortened from which a site estimates their rotation.
+    return with_recipe(setup, "momentum_projection=99 momentum_ridge=1e-9") if "uncompressed" in case else setup
 
 
 def with_recipe(setup, changes):

@@ -6,10 +6,11 @@ from coordinators import SPEC
 from rounds import ADA, BOB, CEM, At, after, claims, evaluates, publishes, uploads
 
 from raflora.common.recipe.cursor import Cursor, round_blocks
+from raflora.common.telemetry.metric_names import LOSS
 from raflora.coordinator.adjustments import change_request
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.requests import Initialize, Join
-from raflora.coordinator.federation.rounds import Kind, Update
+from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
 from raflora.coordinator.federation.state import Profile
 from raflora.coordinator.federation.transitions.deadlines import time_limit_of
 from raflora.coordinator.federation.workload import continued_round
@@ -45,6 +46,7 @@ class Run:
         self.state = after(Initialize(self.manifest.rules, "manifest", "adapter-0"))
         self.overhead = overhead
         self.now = 0.0
+        self.loss_after = None  # the validation loss as a function of the passes so far
         self.sites = {}
         self.positions = defaultdict(float)  # by site and round
         for name, site in sites.items():
@@ -65,7 +67,8 @@ class Run:
             names = [each.client_id for each in opened.assignments]
             self.ask(*map(claims, names))
             if opened.kind is Kind.EVALUATE:
-                self.ask(*map(evaluates, names))
+                loss = self.loss_after and {"evaluation": Evaluation(10, {LOSS: self.loss_after(self.passes(ADA))})}
+                self.ask(*(evaluates(name, **loss or {}) for name in names))
                 continue
             updates = [self._update(name) for name in names]
             self.now += self.overhead + max(update.training_seconds for update in updates)

@@ -42,8 +42,9 @@ class Layer:
         return self.B @ self.A + self.U @ (self.frozen + self.K) @ self.V
 
 
-def federate(model, examples, collator, manifest, sites, num_rounds):
+def federate(model, examples, collator, manifest, sites):
     """Return each adapted layer's change after all rounds. `model` is a transformers model without an adapter."""
+    num_rounds = round(manifest.rounds.passes * PARTS)
     adapter = tensors_of(manifest.first_adapter())  # by layer, (B, A): B is zero, and A has random orthonormal rows
     earlier = adapter
     last_round = {site.client_id: {} for site in sites}
@@ -59,7 +60,7 @@ def federate(model, examples, collator, manifest, sites, num_rounds):
             train(model, layers, batches, rate)
             last_round[site.client_id] = layers
             updates.append(layers)
-            weights.append(update_weight(site.num_examples, manifest.training.batch_size))
+            weights.append(update_weight(site.num_examples, manifest))
         beta = server_momentum([site.num_examples for site in sites]) if number >= 3 else 0.0
         merged = {
             name: merge(adapter[name], earlier[name], [update[name] for update in updates], weights, beta)
@@ -131,10 +132,14 @@ def keep_momentum(layers, last_round):
 # ---------------------------------------------------------------- the coordinator
 
 
-def update_weight(num_examples, batch_size):
-    """Return a site's weight. It moves with the root of its steps, so a record then counts the same at every site."""
-    steps = num_examples / batch_size / PARTS
-    return round(num_examples * sqrt(4 / max(4, steps)))
+def update_weight(num_examples, manifest):
+    """Return a site's weight. A site moves with the root of its steps, so that is divided out.
+
+    It then moves the global adapter with the root of its records, or without balanced weights with their number.
+    """
+    steps = num_examples / manifest.training.batch_size / PARTS
+    size = sqrt(num_examples) if manifest.aggregation.step_weights == "balanced" else num_examples
+    return size * sqrt(4 / max(4, steps))
 
 
 def server_momentum(num_examples):
@@ -148,6 +153,7 @@ def merge(previous, earlier, updates, weights, beta):
     B, A = previous
     W = B @ A
     P = W.clone()
+    # Each rank index moves by the changes of the sites that train it. The paper would divide by their weights alone.
     for index in range(len(A)):
         owners = [(update, weight) for update, weight in zip(updates, weights, strict=True) if len(update.A) > index]
         for update, weight in owners:

@@ -25,8 +25,8 @@ MAX_REPORTED = 10
 # Both tuples hold prefixes of test IDs, and take precedence over the list. Marks in a test's file still apply.
 ALWAYS_QUICK = (
     "tests/integration/test_language_model_federation.py::",  # real coordinator and worker processes
+    "tests/unit/test_language_pins.py::",
     "tests/unit/test_recipe_pins.py::",
-    "tests/unit/test_reference_federation.py::",
 )
 ALWAYS_IN_CI = (  # every variant of these backs a promise in the docs
     "tests/integration/test_reference_runs.py::",

@@ -217,6 +217,7 @@ def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[s
             sends_sketch = BASIS_SKETCH.name in offer_by_settings(config, handshake).sent
             what = "An update or a sketch" if sends_sketch else "An update"
             yield disclosure.SHORT_ROUNDS.format(rounds=MAX_ROUNDS, what=what, records=fewest)
+            yield from [disclosure.MAX_PASSES.format(passes=handshake.max_passes)] if handshake.max_passes else ()
         elif policy.privacy is None:
             yield disclosure.PARTIAL_UPDATES.format(batches=MIN_BATCHES)
     if handshake.protection.is_masked:

@@ -14,19 +14,25 @@ _UNKNOWN = (
     "Large sites get more and shorter rounds, and so more traffic. To plan those, give each site's records and "
     "--tokens-per-second."
 )
+_EXTENSION = (
+    "The figures are for {passes:g} passes. If the validation loss clearly falls, the run makes up to {most:g} "
+    "(rounds.max_passes), with up to {times:.2g} times the time and traffic."
+)
 
 
 def with_sized_training(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]]:
-    """Return the inputs with the passes that sites with few records would make, and any note on them."""
+    """Return the inputs with the passes that the sites would make, and any note on how the coordinator adapts them."""
     config = inputs.config
     rules = rules_of(config)
-    is_known = all(site.knows_examples for site in inputs.sites)
-    if not (rules.planning and rules.training and is_known) or inputs.setting.is_private or config.model.task == CUSTOM:
+    if not (rules.planning and rules.training) or inputs.setting.is_private or config.model.task == CUSTOM:
         return inputs, ()
-    records = [site.profile.num_examples for site in inputs.sites]
+    is_known = all(site.knows_examples for site in inputs.sites)
+    records = [site.profile.num_examples for site in inputs.sites if is_known]
     training = sized(rules.training, rules.planning, records)
     if not training.has_few_records:
-        return inputs, ()
+        passes = training.passes or 0.0
+        most = 0.0 if rules.finish_in_seconds else rules.planning.max_passes or 0.0
+        return inputs, (_EXTENSION.format(passes=passes, most=most, times=most / passes),) if most > passes else ()
     config = config.model_copy(update={"rounds": config.rounds.model_copy(update={"passes": training.passes})})
     note = f"{sizing_sentence(training, sum(records)).capitalize()}. The times omit that correction."
     return replace(inputs, config=config, has_few_records=True), (note,)

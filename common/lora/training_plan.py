@@ -53,13 +53,15 @@ class TrainingPlan:
     freezes_token_layers: bool = _since("0.8.0", False)
     # Small sites train in only some rounds, and then have more weight (skipping.py).
     skips_rounds: bool = _since("0.8.0", False)
-    # An update's weight is reduced by `adapter_steps.step_weight`.
+    # An update's weight falls with the root of its steps (update_weight.py).
     has_step_weights: bool = _since("0.8.7", False)
+    # With step weights, a site counts by the root of its examples (update_weight.py).
+    balances_sites: bool = _since("0.9.0", False)
 
     @property
     def has_parts(self) -> bool:
         """Whether the round trains on a part of the examples."""
-        return self.epoch_parts > 1 and not self.local_steps and bool(self.uses_moments or self.recipe.splits_epochs)
+        return self.epoch_parts > 1 and not self.local_steps and (self.uses_moments or self.recipe.splits_epochs)
 
     @property
     def recipe(self) -> Recipe:

@@ -40,7 +40,7 @@ def matrix_step(recipe: Recipe, kind: MatrixKind, steps: int, weight_scale: floa
             step = of_weights / kind.scaling
         case Role.CORE:
             step = of_weights * recipe.core_share / recipe.core_step
-    return min(step, recipe.largest_step * sqrt(kind.width)) * _length_factor(recipe, steps)
+    return min(step, recipe.largest_step * sqrt(kind.width)) * length_factor(recipe, steps)
 
 
 def rank_factor(recipe: Recipe, rank_share: float) -> float:
@@ -50,19 +50,7 @@ def rank_factor(recipe: Recipe, rank_share: float) -> float:
 
 def round_distance(recipe: Recipe, steps: int) -> float:
     """Return how many full steps a round amounts to."""
-    return steps * _length_factor(recipe, steps)
-
-
-def step_weight(plan: TrainingPlan, num_examples: int) -> int:
-    """Return the weight of an update that stands for so many examples.
-
-    Beyond a short round, a site moves with the root of its steps. With the root of its examples as its weight, a record
-    then counts the same at every site, as in FedNova (arXiv 2007.07481).
-    """
-    if not plan.has_step_weights:
-        return num_examples
-    steps = num_examples / plan.batch_size * plan.local_epochs / (plan.epoch_parts or 1)
-    return max(1, round(num_examples * _length_factor(plan.recipe, steps)))
+    return steps * length_factor(recipe, steps)
 
 
 def largest_change(plan: TrainingPlan, steps: int) -> float:
@@ -77,5 +65,6 @@ def unclipped_change(plan: TrainingPlan, steps: int, num_layers: int) -> float:
     return largest_change(plan, steps) * sqrt(few / max(few, num_layers))
 
 
-def _length_factor(recipe: Recipe, steps: float) -> float:
+def length_factor(recipe: Recipe, steps: float) -> float:
+    """Return the factor on each step of a round that has so many."""
     return sqrt(recipe.full_round_steps / max(recipe.full_round_steps, steps))

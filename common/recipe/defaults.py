@@ -31,6 +31,7 @@ class Defaults:
     is_language_model: bool = False  # it overfits soon, and its loss suffers from a ternary remainder
     min_round_records: int = 0  # of all sites together
     skips_small_sites: bool = False
+    max_passes: int = 0  # while the validation loss clearly falls
 
 
 # A written text has many targets, so a batch of 4 suffices. Whitened steps are longer, so fewer of them suffice.
@@ -58,6 +59,7 @@ RECIPE_5 = replace(
     large_model_rank=64,  # training it takes 2 GB at 8B
     min_round_records=256,  # docs/decisions/0043
     skips_small_sites=True,
+    max_passes=6,
 )
 
 BY_TASK = {

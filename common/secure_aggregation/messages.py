@@ -34,6 +34,7 @@ KNOWS_MOMENTS = " knows moments"
 HAS_MOMENTS = " has moments"
 KNOWS_WIDE_CORES = " knows wide cores"
 HAS_STEP_WEIGHTS = " has step weights"
+BALANCES_SITES = " balances sites"
 KNOWS_TOKEN_LAYERS = " knows token layers"  # noqa: S105
 FREEZES_TOKEN_LAYERS = " freezes token layers"  # noqa: S105
 CONFIRMS = " confirms"

@@ -79,6 +79,7 @@ class Member:
     knows_token_layers: bool = False  # it leaves them out if the sum would not hide them, which 0.7.0 cannot
     freezes_token_layers: bool = False  # it has not trained them
     has_step_weights: bool = False  # its plan has them, and it can apply them, which 0.8.6 cannot
+    balances_sites: bool = False  # likewise, which 0.8.9 cannot
 
 
 def threshold_of(members: int) -> int:

@@ -12,6 +12,7 @@ from dataclasses import replace
 from raflora.common.auth.certificates import Certificate, check_dates, check_issued, check_signed, sign_content
 from raflora.common.errors import InvalidRequest, NotAuthenticated
 from raflora.common.secure_aggregation.messages import (
+    BALANCES_SITES,
     FREEZES_TOKEN_LAYERS,
     HAS_MOMENTS,
     HAS_STEP_WEIGHTS,
@@ -77,6 +78,7 @@ def member_of(offer: Offer, client_id: str, rank: int, signer: Certificate | Non
         knows_token_layers=KNOWS_TOKEN_LAYERS in offer.plan,
         freezes_token_layers=FREEZES_TOKEN_LAYERS in offer.plan,
         has_step_weights=HAS_STEP_WEIGHTS in offer.plan,
+        balances_sites=BALANCES_SITES in offer.plan,
     )
 
 

@@ -26,6 +26,8 @@ def training_roster(
     """Return the roster. `has_cores` says whether the federation trains core matrices with the slices."""
     if not all(member.has_step_weights for member in members):  # 0.8.6 must derive the same roster
         plan = replace(plan, has_step_weights=False)
+    if not all(member.balances_sites for member in members):  # and so must 0.8.9
+        plan = replace(plan, balances_sites=False)
     weights = [update_weight(plan, member.num_examples) for member in members]
     steps = [steps_in(plan, each.examples) for each in weights]
     members = [replace(member, num_examples=each.weight) for member, each in zip(members, weights, strict=True)]

@@ -31,6 +31,10 @@ SHORT_ROUNDS = (
     "sites, and up to about {rounds:,} for large ones. {what} can come from as few as {records} records, and then "
     "reveals more of each. To raise this minimum, which the coordinator is told: --set policy.min_examples=N"
 )
+MAX_PASSES = (
+    "these updates make up to {passes:g} passes over this site's records. A small site or federation makes more, and "
+    "the operator can add some"
+)
 PARTIAL_UPDATES = (
     "if a round's time runs out, an update from fewer records, which reveals more of each, and its number of steps: "
     "never fewer than {batches} batches (for more: --set policy.min_examples=N)"

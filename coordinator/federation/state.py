@@ -120,6 +120,7 @@ class Planning:
     skips_small_sites: bool = False
     min_records: int | None = None  # per round, at all sites together
     few_records: int | None = None  # below it, transitions/sizing.py applies
+    max_passes: float | None = None  # up to which transitions/extension.py raises the passes
 
 
 @dataclass(frozen=True)

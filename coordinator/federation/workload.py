@@ -71,7 +71,7 @@ def rounds_left(state: State) -> RoundPlan:
 def rounds_for(state: State, passes: float) -> int:
     """Return the number of rounds in all, if they keep their length until these passes are complete."""
     opened = [state.open] if state.open is not None and state.open.kind is Kind.TRAIN else []
-    work = max(0.0, _work_left(state, passes) - sum(map(_work_in, opened)))
+    work = max(0.0, _work_left(state, passes) - sum(map(work_in, opened)))
     return state.round + len(opened) + ceil(round(work / rounds_left(state).local_epochs, 6))
 
 
@@ -94,13 +94,14 @@ def continued_round(state: State, opened: OpenRound, client_id: str) -> int | No
     return next((record.number for record in own), 0)
 
 
+def work_in(record: RoundRecord | OpenRound) -> float:
+    """Return a round's work, of which a pass has `epoch_parts` units."""
+    return record.training.local_epochs if record.training else 1.0
+
+
 def _work_left(state: State, passes: float) -> float:
     planning = state.known_rules.planning
-    return max(0.0, passes * (planning.epoch_parts if planning else 1) - sum(map(_work_in, state.kept_history)))
-
-
-def _work_in(record: RoundRecord | OpenRound) -> float:
-    return record.training.local_epochs if record.training else 1.0
+    return max(0.0, passes * (planning.epoch_parts if planning else 1) - sum(map(work_in, state.kept_history)))
 
 
 def _overhead_seconds(records: Sequence[RoundRecord], num_sites: int) -> float:
@@ -117,5 +118,5 @@ def _seconds_per_unit(state: State, records: Sequence[RoundRecord]) -> Mapping[s
         for each in record.contributions:
             seconds[each.client_id] += each.update.training_seconds
             covered = rounds_covered(state, record.training, each.client_id)
-            work[each.client_id] += covered * _work_in(record) * each.update.share_of_steps
+            work[each.client_id] += covered * work_in(record) * each.update.share_of_steps
     return {name: seconds[name] / work[name] for name in work}

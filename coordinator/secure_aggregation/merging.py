@@ -94,10 +94,11 @@ def inputs_of(manifest: Manifest, closed: OpenRound, blobs: BlobStore, head: Hea
 
 
 def _warn_without_step_weights(command: Aggregate, manifest: Manifest, roster: Roster) -> None:
-    older = [member.client_id for member in roster.members if not member.has_step_weights]
-    if older and manifest.plan(command.number, "", training=command.training).has_step_weights:
+    plan = manifest.plan(command.number, "", training=command.training)
+    asked = plan.has_step_weights, plan.balances_sites
+    if older := [each.client_id for each in roster.members if (each.has_step_weights, each.balances_sites) != asked]:
         log.warning(
-            "the sum lacks aggregation.step_weights, so large sites count twice; upgrade these workers",
+            "the sum lacks aggregation.step_weights, so large sites count more; upgrade these workers",
             round=command.number,
             clients=older,
         )

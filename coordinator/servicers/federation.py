@@ -118,7 +118,9 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             response.model.has_reference = start.is_reference
         if (training := self._service.engine.state.training) is not None:
             response.batch_size = training.batch_size
-        response.plans_rounds = passes_of(self._service.config) is not None
+        if passes := passes_of(config):
+            response.plans_rounds = True
+            response.max_passes = max(passes, config.rounds.max_passes or 0.0, (training and training.passes) or 0.0)
         return response
 
     async def Join(self, request: pb.JoinRequest, context: _Context) -> pb.JoinResponse:

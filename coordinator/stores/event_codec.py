@@ -88,6 +88,7 @@ _OMITTED_DEFAULTS = (
     ',"skips_small_sites":false',
     ',"min_records":null',
     ',"few_records":null',
+    ',"max_passes":null',
     ',"has_few_records":false',
     ',"min_round_examples":null',
     ',"batched_examples":null',

@@ -40,6 +40,7 @@ from raflora.common.recipe.update_weight import update_weight
 from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
 from raflora.common.secure_aggregation.roster import Attempt
 from raflora.common.secure_aggregation.wide_sum import from_wide_words, to_wide_words
+from raflora.common.telemetry.metric_names import LOSS
 from raflora.coordinator.aggregation.merge import AggregationResult
 from raflora.coordinator.aggregation.methods.hetlora import pruned_rank
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
@@ -58,10 +59,11 @@ from raflora.coordinator.federation.requests import (
     Request,
     Resume,
     SetRank,
+    SubmitEvaluation,
     SubmitUpdate,
     Tick,
 )
-from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, ReplicaRecord, Update
+from raflora.coordinator.federation.rounds import Assignment, Evaluation, Kind, OpenRound, ReplicaRecord, Update
 from raflora.coordinator.federation.small_sites import rounds_covered
 from raflora.coordinator.federation.state import Phase, Profile, State
 from raflora.coordinator.federation.step import Aggregate, SumStatistics, pending, step
@@ -76,6 +78,7 @@ from raflora.coordinator.manifest import Manifest, transfers_changes
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import (
     BaseChange,
+    EvaluationSet,
     LocalTask,
     LocalUpdate,
     LocalWork,
@@ -280,6 +283,9 @@ class _FederationDriver:
         """Run one attempt of the open round, until it is published or aborted."""
         opened = self.checkpoint.state.open
         assert opened is not None, "a federation that is not over has a round open"  # noqa: S101
+        if opened.kind is Kind.EVALUATE:
+            self._evaluate(opened)
+            return
         if self._setup.manifest.protection is Protection.PRIVATE:
             self._add_noised_sums(opened, callbacks)
             return
@@ -293,6 +299,23 @@ class _FederationDriver:
         self._wait_for_the_end(opened)
         for command in pending(self.checkpoint.state):
             self._aggregate(command, updates, shrunk, callbacks)
+
+    def _evaluate(self, opened: OpenRound) -> None:
+        """Score the published adapter on each client's validation records. It takes no time, and none drops out."""
+        setup = self._setup
+        clients = {client.client_id: client for client in setup.population}
+        for_rank = cache(AdapterDistributor(setup.manifest, self.checkpoint.adapter).for_rank)
+        setup.work.put_base(self.checkpoint.base)
+        for assignment in opened.assignments:
+            name = assignment.client_id
+            got = for_rank(assignment.rank)
+            self.ask(Claim(name, opened.kind, opened.number, opened.attempt, got.digest))
+            token = self.checkpoint.state.last_lease_token
+            examples = EvaluationSet("validation", clients[name].validation)
+            scaling = setup.manifest.scaling(assignment.rank)
+            found = setup.work.evaluate(got.adapter, examples, scaling=scaling, remainder=got.remainder)
+            evaluation = Evaluation(found.num_examples, {LOSS: found.loss})
+            self.ask(SubmitEvaluation(name, token, opened.number, opened.attempt, got.digest, evaluation))
 
     def _add_noised_sums(self, opened: OpenRound, callbacks: RoundCallbacks) -> None:
         """Run a private federation's exchange or round. Clients drop out only of rounds."""

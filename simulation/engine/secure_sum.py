@@ -74,6 +74,7 @@ def _member(manifest: Manifest, task: LocalTask, update: Adapter) -> Member:
         has_moments=task.sends_moments,
         knows_wide_cores=manifest.aggregation.wide_cores,
         has_step_weights=task.plan.has_step_weights,
+        balances_sites=task.plan.balances_sites,
     )
 
 

@@ -162,11 +162,28 @@ async def test_a_candidate_without_a_finite_validation_loss_is_left_out(run):
         assert "diverged" in gain["sentence"]
 
 
-async def test_the_table_scores_the_base_model_with_its_own_output_layer(run):
+def enlarge_output_layer():
+    """Make it unlike a newly drawn one, whose logits are too small for the loss to fall much."""
     weights = Path("model/model.safetensors")
-    tensors = load(await asyncio.to_thread(weights.read_bytes))
-    tensors["lm_head.weight"] = 30 * tensors["lm_head.weight"]  # unlike a newly drawn one
-    await asyncio.to_thread(weights.write_bytes, save(tensors, {"format": "pt"}))
+    tensors = load(weights.read_bytes())
+    weights.write_bytes(save(tensors | {"lm_head.weight": 30 * tensors["lm_head.weight"]}, {"format": "pt"}))
+
+
+async def test_a_secure_federation_whose_loss_falls_makes_the_passes_that_its_consent_text_states(run, capsys):
+    enlarge_output_layer()
+    short = "rounds.passes=1", "rounds.max_passes=2", "rounds.adapt_to_size=false", "evaluation.scored_answers=0"
+    config = await initialized(run, ("--secure-aggregation",), *short)
+    async with serving(config):
+        sites = [await joined(run, name, 96, "home=off", "compared_prompts=0") for name in "abc"]
+        assert "up to 2 passes" in " ".join("".join(capsys.readouterr()).split())
+        await asyncio.gather(*map(work, sites))
+        assert "makes 2 passes in place of 1" in " ".join((await run("status", *OPERATOR)).out.split())
+    state = stored(config)
+    assert read_positions(sites[0].state_dir, state.manifest_digest)[state.round] == pytest.approx(2)
+
+
+async def test_the_table_scores_the_base_model_with_its_own_output_layer(run):
+    enlarge_output_layer()
     await personalized_site(run, 'adapter.modules_to_save=["lm_head"]')
     gain = json.loads((await run("personalize", "a", "--format=json")).out)
     losses = {each["model"]: each["loss"] for each in gain["models"]}
@@ -197,16 +214,18 @@ async def test_a_small_site_skips_rounds_of_a_secure_sum_and_is_compared_on_four
         assert (record["round"], record["num_rounds"]) == (2, 2), "although the site last trained in round 1"
     gain = json.loads((await run("personalize", "d", "--format=json")).out)
     assert gain["num_records"] == 4
+    assert ("use the global adapter" in gain["sentence"]) == (gain["kept"] != "together")
     assert not state.reported_gains
     assert [each["model"] for each in gain["models"]] == ["base", "alone", "together", "home"]
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("has_older", [False, True])
-async def test_a_secure_sum_with_an_older_worker_says_that_it_lacks_step_weights(run, has_older, tmp_path, capsys):
+@pytest.mark.parametrize("release", [(), ("f96834e8", "0.8.6"), ("1ad632b9", "0.8.9")])
+async def test_a_secure_sum_with_an_older_worker_says_that_it_lacks_step_weights(run, release, tmp_path, capsys):
+    has_older = bool(release)
     fixed = ("rounds.num_rounds=1", "rounds.evaluate_every=0", "evaluation.scored_answers=0")
     config = await initialized(run, ("--secure-aggregation",), *fixed)
-    older = release_of("f96834e8", tmp_path / "release", "0.8.6")
+    older = release and release_of(release[0], tmp_path / "release", release[1])
     async with serving(config):
         sizes = {"a": 288, "b": 192, "c": 96}
         first, *others = [await joined(run, *site, "home=off", "compared_prompts=0") for site in sizes.items()]

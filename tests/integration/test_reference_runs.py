@@ -75,6 +75,7 @@ def test_a_stored_federation_goes_on_to_the_same_result(mode, release_at, tmp_pa
     archived = tmp_path / "then" / TRAINER.name  # it must draw the same numbers as today's trainer
     by_size = "repr([len(x) if type(x) is bytes else x for x in inputs])"
     archived.write_text(archived.read_text().replace("repr(inputs)", by_size))
+    let_sites_skip(mode, tmp_path / "then" / PROGRAM.name, monkeypatch)
     if mode in COMPRESSED and mode.endswith("secure"):
         round_to_nearest(release_at(revision), monkeypatch)
     run(release_at(revision), tmp_path / "then" / PROGRAM.name, "finish", mode, tmp_path / "then")
@@ -94,9 +95,9 @@ def test_a_stored_federation_goes_on_to_the_same_result(mode, release_at, tmp_pa
             then, today = (results_in(tmp_path / copy / stop, num_stored)[0] for copy in ("then", "today"))
             assert today == then
         else:
-            for which in range(len(results_in(tmp_path / "then" / stop, num_stored))):
-                then, today = (weights_in(tmp_path / copy / stop, num_stored, which) for copy in ("then", "today"))
-                assert np.linalg.norm(today - then) <= COMPRESSED.get(mode, 1e-3) * np.linalg.norm(then)
+            compare_adapters(
+                tmp_path / "then" / stop, tmp_path / "today" / stop, num_stored, COMPRESSED.get(mode, 1e-3)
+            )
         assert [event["event"] for event in expected["journal"]].count("AdapterPublished") == 3
         assert found.keys() == expected.keys()
         for name, entries in expected.items():
@@ -123,6 +124,20 @@ def test_a_secure_language_model_goes_on_without_sending_what_the_earlier_releas
         assert senders <= {"bob", LATE_SITE}, "one sends no moments, and the other had not trained yet"
     for site in RANKS.keys() - {"bob"}:  # which has a privacy budget
         assert (tmp_path / "head" / site / "state/basis-sketch.safetensors").exists(), "it was computed again"
+
+
+def let_sites_skip(mode, program, monkeypatch):
+    """Lower `min_clients` for both releases. Today, no site skips a round with the stored value, which is all five."""
+    if "skipping" in mode:
+        program.write_text(program.read_text().replace('"rounds__min_clients": 5', '"rounds__min_clients": 4'))
+        monkeypatch.setitem(MODES, mode, MODES[mode] | {"rounds__min_clients": 4})
+
+
+def compare_adapters(expected, found, start, tolerance):
+    """Compare every adapter that was published after the stop."""
+    for which in range(len(results_in(expected, start))):
+        then, today = (weights_in(folder, start, which) for folder in (expected, found))
+        assert np.linalg.norm(today - then) <= tolerance * np.linalg.norm(then)
 
 
 def round_to_nearest(release, monkeypatch):
@@ -171,6 +186,8 @@ def written_in(folder, num_stored, *, is_private):
         site = event.get("client", event).get("client_id")
         event.pop("confirms", None)
         event.pop("has_other_sites", None)
+        for update in (each["update"] for each in (event, *event.get("inputs", ())) if "update" in each):
+            update["num_examples"] = round(update["num_examples"] * update.pop("rounds_covered", 1))  # as stored then
         if event.get("step") != CONFIRMING and not (site and event.get("step") == UNMASKING):
             written[f"journal of {site}" if site else "journal"].append(event)
     unmaskings = set()

@@ -281,7 +281,7 @@ async def test_real_sites_get_the_step_weights_of_simulated_ones(preset, tmp_pat
         setup = Setup(Manifest.of(changed, work.spec, work.base_model_digest), clients, work)
         return changed, publish_next(setup, initialize_federation(setup).checkpoint).checkpoint
 
-    weighted, expected = simulated(step_weights=True)
-    assert expected.state.adapter_digest != simulated(step_weights=False)[1].state.adapter_digest
+    weighted, expected = simulated(step_weights="balanced")
+    assert expected.state.adapter_digest != simulated(step_weights=True)[1].state.adapter_digest
     await serve(served(weighted, tmp_path / "real", work), tmp_path, tmp_path / "base", clients)
     assert told_by(tmp_path / "real" / "journal.sqlite")[2] == [expected.state.adapter_digest]

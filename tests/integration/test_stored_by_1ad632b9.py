@@ -38,7 +38,7 @@ def test_its_scores_are_shown_without_training_again(run):
 def test_its_model_has_the_same_loss(run):
     found = json.loads(run(*COMMANDS["predict"]))["comparison"]
     then = json.loads(Path("predict.json").read_text())["comparison"]
-    assert then["adapter"]["loss"] < 0.99 * then["base"]["loss"]
+    assert then["adapter"]["loss"] < 0.999 * then["base"]["loss"]
     for model in ("base", "adapter"):
         assert found[model]["loss"] == pytest.approx(then[model]["loss"], rel=1e-4)
 

@@ -8,7 +8,6 @@ import torch
 from language_pins import (
     CASES,
     FILE,
-    ROUNDS,
     distance_to_pin,
     products_of,
     setup_of,
@@ -49,13 +48,12 @@ def test_four_rounds_train_the_pinned_adapter(case):
         assert digest_of(encode(finished.adapter)) == pinned["digest"]
 
 
-def test_the_reference_federation_trains_the_pinned_adapter():
-    setup = setup_of("uncompressed")
+@pytest.mark.parametrize("case", [case for case in CASES if "uncompressed" in case])
+def test_the_reference_federation_trains_the_pinned_adapter(case):
+    setup = setup_of(case)
     _, model, examples = tiny_language_model()
-    products = reference_federation.federate(
-        model, examples.train, examples.collator, setup.manifest, setup.population, ROUNDS
-    )
-    assert distance_to_pin("uncompressed", products) < tolerance_of("uncompressed")
+    products = reference_federation.federate(model, examples.train, examples.collator, setup.manifest, setup.population)
+    assert distance_to_pin(case, products) < tolerance_of(case)
 
 
 @pytest.mark.search

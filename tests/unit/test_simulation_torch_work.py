@@ -212,7 +212,7 @@ def test_a_plan_has_all_of_the_settings() -> None:
     assert (found.pop("learning_rate"), found.pop("seed"), found.pop("freezes_lora_A")) == (1e-3, 7, True)
     set_by_manifest = ("freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "uses_moments")
     set_by_manifest += ("epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon", "skips_rounds")
-    set_by_manifest += ("has_step_weights",)
+    set_by_manifest += ("has_step_weights", "balances_sites")
     assert found.pop("freezes_token_layers")
     assert not any(found.pop(name) for name in set_by_manifest)
     assert found == {name: getattr(training, name) for name in found}

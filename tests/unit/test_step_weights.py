@@ -1,4 +1,4 @@
-"""With `aggregation.step_weights`, a record counts the same at a small site as at a large one."""
+"""With `aggregation.step_weights`, a site moves the global adapter with its records, or with their root."""
 
 from dataclasses import replace
 
@@ -6,7 +6,7 @@ import pytest
 from coordinators import SPEC
 from planned_runs import settings_with
 
-from raflora.common.recipe.adapter_steps import round_distance, step_weight
+from raflora.common.recipe.adapter_steps import round_distance
 from raflora.common.recipe.update_weight import UpdateWeight, update_weight
 from raflora.common.secure_aggregation.roster import Attempt, Member
 from raflora.common.secure_aggregation.training_roster import training_roster
@@ -25,11 +25,14 @@ def manifest_with(*, optimizer="muon", step_weights=True):
     return Manifest.of(config.model_copy(update=changes), SPEC, "")
 
 
-def roster_of(plan, older=""):
-    members = [
-        Member(name, name, 2, records, 1.0, b"", b"", has_step_weights=name != older)
-        for name, records in RECORDS.items()
-    ]
+def step_weight(plan, records):
+    return update_weight(plan, records).weight
+
+
+def roster_of(plan, older="", of_0_8_9=""):
+    members = [Member(name, name, 2, records, 1.0, b"", b"") for name, records in RECORDS.items()]
+    members = [replace(each, has_step_weights=each.client_id != older) for each in members]
+    members = [replace(each, balances_sites=each.client_id not in (older, of_0_8_9)) for each in members]
     return training_roster(Attempt("", 1, 1), members, plan, 3, has_cores=True)
 
 
@@ -78,7 +81,7 @@ def test_a_secure_sum_has_them_only_if_every_member_does_and_keeps_its_ranges():
 
 @pytest.mark.parametrize("masked", [False, True])
 def test_init_writes_them_only_for_recipe_5(masked):
-    assert default_settings(task="causal-lm", masked=masked)["aggregation"]["step_weights"]
+    assert default_settings(task="causal-lm", masked=masked)["aggregation"]["step_weights"] == "balanced"
     assert "step_weights" not in default_settings(task="causal-lm", masked=masked, recipe="4")["aggregation"]
     assert "step_weights" not in default_settings(task="sequence-classification", masked=masked)["aggregation"]
 
@@ -88,3 +91,35 @@ def test_a_secure_sum_derives_the_weight_that_the_coordinator_records():
     assert update_weight(plan, 96) == update_weight(plan, 96, rounds_covered=25) == UpdateWeight(2400, 2400)
     assert update_weight(plan, 9600) == update_weight(plan, 9600, rounds_covered=1) == UpdateWeight(9600, 4800)
     assert update_weight(plan, 2400, rounds_covered=1) == UpdateWeight(2400, 2400), "as earlier journals have it"
+
+
+def balanced_plan(**changes):
+    return replace(manifest_with(step_weights="balanced").plan(1, ""), **changes)
+
+
+@pytest.mark.parametrize("records", [600, 1200, 2400, 9600, 240_000])
+def test_a_balanced_site_moves_the_adapter_with_the_root_of_its_records(records):
+    plan = balanced_plan(local_epochs=1 / 25, skips_rounds=True)  # 2,400 records are one block per round
+    counted = update_weight(plan, records, rounds_covered=max(1, 2400 / records))
+    share_of_rounds = records / counted.examples
+    moved = counted.weight * round_distance(plan.recipe, counted.examples / 600) * share_of_rounds
+    assert moved == pytest.approx(4 * 2400 * (records / 2400) ** 0.5, rel=0.01)
+
+
+def test_a_tiny_balanced_site_gets_less_than_half_of_a_round():
+    weights = roster_of(balanced_plan(local_epochs=1 / 25, skips_rounds=True)).weights(0)
+    assert weights == pytest.approx({"a": 0.2, "b": 0.2, "c": 0.2, "d": 0.4})
+
+
+def test_a_secure_sum_is_balanced_only_if_every_member_can_do_that():
+    plan = balanced_plan()
+    assert roster_of(plan).weights(0) == pytest.approx(dict.fromkeys("abcd", 0.25))
+    assert roster_of(plan, of_0_8_9="d") == roster_of(replace(plan, balances_sites=False), of_0_8_9="d")
+    assert roster_of(plan, of_0_8_9="d").weights(0)["d"] == pytest.approx(1 / 24)
+    assert roster_of(plan, older="d").weights(0)["d"] == pytest.approx(96 / 17_280)
+
+
+def test_few_records_are_not_balanced():
+    manifest = manifest_with(step_weights="balanced")
+    few = replace(training_of(manifest.training), has_few_records=True)
+    assert step_weight(manifest.plan(1, "", training=few), 9600) == 9600

@@ -92,6 +92,7 @@ class HandshakeResult:
     sums_reports: bool = False  # evaluations and data summaries are summed securely
     epsilon: float = 0.0  # the budget that a private federation proposes; 0: it asks for no noised sums
     plans_rounds: bool = field(default=False, kw_only=True)  # it derives the rounds from a number of passes
+    max_passes: float = field(default=0.0, kw_only=True)  # the most that it makes by itself; 0: not known
     uses_adapter_muon: bool = field(default=False, kw_only=True)  # as in TrainingPlan
     freezes_token_layers: bool = field(default=False, kw_only=True)  # as in TrainingPlan
 

@@ -31,6 +31,7 @@ from raflora.coordinator.federation.transitions.divergence import (
 )
 from raflora.coordinator.federation.transitions.evaluations import due_in_evaluation
 from raflora.coordinator.federation.transitions.exchanges import due_in_exchange, exchange_before_round
+from raflora.coordinator.federation.transitions.extension import due_extension
 from raflora.coordinator.federation.transitions.invitations import missing_invited, next_in_wait
 from raflora.coordinator.federation.transitions.masked_rounds import ANSWERS, abandon_attempt, after_step, needed
 from raflora.coordinator.federation.transitions.planning import due_plan
@@ -109,7 +110,7 @@ def _due_between_rounds(state: State, now: float) -> Event | None:
     if end := first_end(state, now):
         return end
     preparation = exchange_before_round(state, now) or _initial_evaluation(state, now)
-    return preparation or due_sizing(state) or due_plan(state, now) or _next_round(state, now)
+    return preparation or due_sizing(state) or due_extension(state) or due_plan(state, now) or _next_round(state, now)
 
 
 def _initial_evaluation(state: State, now: float) -> RoundOpened | None:

@@ -37,6 +37,7 @@ def due_plan(state: State, now: float) -> TrainingChanged | None:
     has_drifted = not 1 / _DRIFT < wanted.local_epochs / current.local_epochs < _DRIFT
     is_due = (
         _has_new_facts(state)
+        or _has_new_passes(state)
         or (has_drifted and max(current.rounds, wanted.rounds) > 2)
         or not _is_feasible(current, load)
     )
@@ -44,12 +45,18 @@ def due_plan(state: State, now: float) -> TrainingChanged | None:
 
 
 def _is_just_planned(state: State) -> bool:
-    """Return whether the latest change is a plan for the next round. A change of sizing.py still needs one."""
+    """Return whether the latest change is a plan for the next round. Sizing and extension still need one."""
     if not state.changes:
         return False
     *earlier, last = state.changes[-2:]
     is_sizing = last.training.has_few_records != any(each.training.has_few_records for each in earlier)
-    return last.is_planned and last.after_round == state.round and not is_sizing
+    return last.is_planned and last.after_round == state.round and not (is_sizing or _has_new_passes(state))
+
+
+def _has_new_passes(state: State) -> bool:
+    """Return whether the latest change has given the next round other passes."""
+    passes = {change.training.passes for change in state.changes[-2:]}
+    return len(passes) > 1 and state.changes[-1].after_round == state.round
 
 
 def _has_new_facts(state: State) -> bool:

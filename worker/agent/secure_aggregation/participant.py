@@ -17,6 +17,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import fields_after
 from raflora.common.secure_aggregation.crypto import public_of
 from raflora.common.secure_aggregation.messages import (
+    BALANCES_SITES,
     CONFIRMS,
     FREEZES_TOKEN_LAYERS,
     HAS_MOMENTS,
@@ -140,6 +141,7 @@ class Participant:
             plan += KNOWS_TOKEN_LAYERS * (self.token_layers is not None)
             plan += FREEZES_TOKEN_LAYERS * self.freezes_token_layers
             plan += HAS_STEP_WEIGHTS * self.task.plan.has_step_weights
+            plan += BALANCES_SITES * self.task.plan.balances_sites
         scaling = float(self.task.scaling)
         offer = Offer(*keys, num_examples, scaling, plan, has_cores=trained_cores, has_loss=has_loss)
         if noise:

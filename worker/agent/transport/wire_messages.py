@@ -68,6 +68,7 @@ def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
         sums_reports=answer.sums_reports,
         epsilon=answer.epsilon,
         plans_rounds=answer.plans_rounds,
+        max_passes=answer.max_passes,
         uses_adapter_muon=answer.uses_adapter_muon,
         freezes_token_layers=answer.freezes_token_layers,
     )
