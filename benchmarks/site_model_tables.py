@@ -12,6 +12,7 @@ from benchmarks.common.report import print_table
 CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 ALONE = "Each site alone"
 BASE = "Base model"
+EARLIER = "release-0.8"  # the default of that release, which stands in where today's has not been run
 OWN = "raFLoRA, each site's model"
 
 Row = Mapping[str, Any]
@@ -34,7 +35,7 @@ class Setting:
     @property
     def models(self) -> dict[str, Sites]:
         """The compared models by title. Those that were not run are empty."""
-        own = self.arms.get("default", {}).get("sites", {})
+        own = (self.arms.get("default") or self.arms.get(EARLIER, {})).get("sites", {})
         return {
             BASE: self.best("base"),
             ALONE: self.alone,

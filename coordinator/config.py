@@ -256,7 +256,7 @@ class RoundsConfig(Section):
     more of their words can be listed from its change. A pass still has at least `training.epoch_parts` rounds.
     `raflora init` writes 256 for language models."""
     skip_small_sites: bool = False
-    """With `passes`, let a small site train in only some rounds, with the same passes and share of the weight, so that
+    """With `passes`, let a small site train in only some rounds, with the same passes and weightier updates, so that
     the rounds can be shorter. Every round keeps three organizations and `min_clients` sites. Under secure aggregation,
     it keeps `min_organisations`, so that one dropout repeats the round, and all workers need 0.8.0.
     `raflora init` sets it for language models."""
@@ -578,7 +578,8 @@ class LimitsConfig(Section):
 
     max_examples: int | None = Field(default=None, ge=1)
     """Maximum number of examples (`num_examples`) that a client may report, which bounds the aggregation weight of its
-    update. A client that reports more is rejected. Unset: no limit."""
+    update. A client that reports more is rejected. With `aggregation.step_weights = "balanced"`, more examples give no
+    more weight, and this bounds only the steps that clipping allows for. Unset: no limit."""
     max_partition_norm: float | None = Field(default=None, gt=0)
     """Maximum Frobenius norm of an update within one rank partition, over all layers. Larger updates are rejected.
     Unset: no limit."""

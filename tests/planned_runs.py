@@ -3,7 +3,7 @@
 from collections import defaultdict
 
 from coordinators import SPEC
-from rounds import ADA, BOB, CEM, At, after, claims, evaluates, publishes, uploads
+from rounds import ADA, BOB, CEM, At, after, claims, evaluates, fails, publishes, uploads
 
 from raflora.common.recipe.cursor import Cursor, round_blocks
 from raflora.common.telemetry.metric_names import LOSS
@@ -47,6 +47,7 @@ class Run:
         self.overhead = overhead
         self.now = 0.0
         self.loss_after = None  # the validation loss as a function of the passes so far
+        self.missed_evaluation = None  # the round that the last site fails to evaluate
         self.sites = {}
         self.positions = defaultdict(float)  # by site and round
         for name, site in sites.items():
@@ -67,8 +68,7 @@ class Run:
             names = [each.client_id for each in opened.assignments]
             self.ask(*map(claims, names))
             if opened.kind is Kind.EVALUATE:
-                loss = self.loss_after and {"evaluation": Evaluation(10, {LOSS: self.loss_after(self.passes(ADA))})}
-                self.ask(*(evaluates(name, **loss or {}) for name in names))
+                self._evaluate(names, is_missed=opened.number == self.missed_evaluation)
                 continue
             updates = [self._update(name) for name in names]
             self.now += self.overhead + max(update.training_seconds for update in updates)
@@ -77,6 +77,12 @@ class Run:
 
     def passes(self, name):
         return self.positions[name, self.state.adapter_round]
+
+    def _evaluate(self, names, *, is_missed):
+        given = {"evaluation": Evaluation(10, {LOSS: self.loss_after(self.passes(ADA))})} if self.loss_after else {}
+        *others, last = names
+        self.ask(*(evaluates(name, **given) for name in others))
+        self.ask(*([fails(last), claims(last), fails(last)] if is_missed else [evaluates(last, **given)]))
 
     def _update(self, name):
         opened = self.state.open

@@ -137,9 +137,9 @@ def update_weight(num_examples, manifest):
 
     It then moves the global adapter with the root of its records, or without balanced weights with their number.
     """
-    steps = num_examples / manifest.training.batch_size / PARTS
-    size = sqrt(num_examples) if manifest.aggregation.step_weights == "balanced" else num_examples
-    return size * sqrt(4 / max(4, steps))
+    usual = 4 * manifest.training.batch_size * PARTS  # the records of a site that takes four steps in a round
+    size = sqrt(num_examples * usual) if manifest.aggregation.step_weights == "balanced" else num_examples
+    return round(size * sqrt(usual / max(usual, num_examples)))
 
 
 def server_momentum(num_examples):

@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import fmean
 
 from benchmarks.headline_picture import largest_run, published, right_answers
-from benchmarks.site_model_tables import ALONE, CHAT_MODEL, OWN, global_adapter, mean
+from benchmarks.site_model_tables import ALONE, CHAT_MODEL, EARLIER, OWN, mean
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = "docs/explanation/results.md"
@@ -70,25 +70,23 @@ def test_the_table_of_what_a_site_gets_has_the_figures_of_its_file():
     assert [row[1:] for row in table_rows(RESULTS, "Task and metric")] == [
         [cell(sites, figure) if sites else "-" for sites in setting.models.values()]
         for (_, source, _), setting in reversed(published().items())
-        if "default" in setting.arms
+        if setting.models[OWN]
         for figure in (("test", "others") if source == "e2e" else ("right", "test", "others"))
     ]
 
 
-def test_the_table_of_step_weights_has_the_figures_of_its_file():
-    def cells(*compared):
-        means = (mean(sites, "test") for sites in compared)
-        smallest = (min(sites.values(), key=lambda site: site["records"])["test"] for sites in compared)
-        return [" / ".join(f"{loss:.3f}" for loss in losses) for losses in (means, smallest)]
+def test_the_table_of_a_language_models_rules_has_the_figures_of_its_file():
+    rows = [json.loads(line) for line in (ROOT / "docs/results/language-rules.jsonl").read_text().splitlines()]
 
-    pairs = [
-        (control["sites"], row["sites"])
-        for setting in reversed(published().values())
-        for arm, row in sorted(setting.arms.items())
-        if (control := setting.arms.get(f"{arm} aggregation.step_weights=false"))
-    ]
-    assert [row[1:] for row in table_rows(BENCHMARKS, "Test loss without / with")] == [
-        [*cells(*map(global_adapter, pair)), *cells(*pair)] for pair in pairs
+    def cells(row):
+        sites = row["sites"]
+        others = {name: site for name, site in sites.items() if name != "software"}
+        losses = mean(sites, "validation"), mean(others, "validation"), mean(sites, "test")
+        return [*(f"{loss:.3f}" for loss in losses), f"{100 * mean(sites, 'right'):.1f}", f"{row['megabytes']:.0f}"]
+
+    found = table_rows(BENCHMARKS, "Source and changed setting")
+    assert [[re.findall(r"`(.*?)`", label), *rest] for label, *rest in found] == [
+        [[row["source"], *row["arm"].split()[3:]], *cells(row)] for row in rows
     ]
 
 
@@ -104,7 +102,7 @@ def test_the_table_of_modes_has_the_figures_of_its_file():
         [[f"{records:,}", "of", source, *arm.split()[1:]], *cells(setting, row)]
         for (model, source, records), setting in reversed(published().items())
         for arm, row in sorted(setting.arms.items())
-        if model != CHAT_MODEL and arm.startswith("default") and "=" not in arm
+        if model != CHAT_MODEL and arm.startswith(EARLIER) and "=" not in arm
     ]
 
 

@@ -1,7 +1,7 @@
 """Small sites that train in only some rounds, so that they do not set everybody's rounds. Pure.
 
 A site trains at least one block (cursor.py). If a round's share of its records is less, it skips rounds until its next
-block is due, and its update has the weight of all those rounds. Its passes and its share of the weight stay the same.
+block is due, and its update stands for all those rounds (update_weight.py). Its passes stay the same.
 """
 
 from math import ceil

@@ -7,7 +7,8 @@ Step weights undo that, as in FedNova (arXiv 2007.07481), so that it moves the g
 
 The size is its number of examples, or with balanced weights the root of that number. Muon's step does not grow with the
 gradient, so without the root a small site's topic is hardly learned. No weight depends on a site's loss, which would
-reward wrong labels. The `num_examples` of a partial update are already reduced (partial_training.py).
+reward wrong labels. The `num_examples` of a partial update are already reduced (partial_training.py), so it counts like
+the whole update of a smaller site.
 """
 
 from dataclasses import dataclass

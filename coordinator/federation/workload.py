@@ -63,6 +63,15 @@ def initial_workload(
     )
 
 
+def with_fixed_rounds(state: State) -> list[str]:
+    """Return the clients that need the announced rounds: for a privacy budget, a quota or their own training loop.
+
+    A budget is divided among those rounds, so it counts even while its site is away.
+    """
+    with_budget = (client for client in state.clients.values() if client.profile.privacy and not client.is_shut_out)
+    return [each.client_id for each in (*state.training_clients, *with_budget) if not each.profile.min_round_examples]
+
+
 def rounds_left(state: State) -> RoundPlan:
     """Return the rounds that are planned after the latest published one."""
     return RoundPlan(state.known_rules.num_rounds - state.round, state.training.local_epochs if state.training else 1.0)

@@ -462,3 +462,16 @@ def test_a_plan_with_the_options_of_init_equals_that_of_its_settings(options, tm
 
     assert plan_of(*model, *options) == plan_of(str(tmp_path / "fed/federation.toml"), "--model", str(tmp_path))
     assert plan_of(*model, *options) != plan_of(*model)
+
+
+def test_a_plan_states_the_most_passes_of_a_run_that_may_be_extended(tmp_path, capsys):
+    config = {"model_type": "llama", "hidden_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+
+    def states_limit(*options):
+        plan = planned(capsys, "--model", tmp_path, "--task", "causal-lm", "--sites", "8x3", *options)
+        return "makes up to 6 (rounds.max_passes), with up to 2 times the time" in json.dumps(plan)
+
+    assert states_limit("--examples", "2000")
+    assert not states_limit("--examples", "100")
+    assert not states_limit("--examples", "2000", "--passes", "3")

@@ -4,7 +4,8 @@ import pytest
 from planned_runs import SITES, Run
 from rounds import ADA, BOB
 
-from raflora.coordinator.federation.state import Phase
+from raflora.coordinator.federation.requests import Join, Leave, RollBack
+from raflora.coordinator.federation.state import Phase, PrivacyClaim, Profile
 from raflora.coordinator.stores.event_codec import snapshot_of
 
 
@@ -82,3 +83,27 @@ def test_a_site_whose_budget_or_quota_is_for_the_announced_rounds_prevents_it():
 
 def test_a_federation_without_the_setting_stores_nothing_new():
     assert "max_passes" not in snapshot_of(run_with(falling, max_passes=None).state)
+
+
+def test_a_budget_prevents_it_while_its_site_is_away():
+    run = run_with(falling, sites={**SITES, "dan": (2_000, 30.0)})
+    run.ask(Join("dan", "dan", Profile(2, 2_000, privacy=PrivacyClaim(8.0, 1e-5))))
+    run.until(1).ask(Leave("dan"))
+    assert not extensions(run.until())
+
+
+@pytest.mark.parametrize("place", range(2, 8))
+def test_one_evaluation_that_lacks_a_site_does_not_prevent_it(place):
+    run = run_with(falling)
+    usual = run_with(falling, max_passes=None).until()
+    run.missed_evaluation = [record.number for record in usual.state.history if record.evaluations][place]
+    assert len(extensions(run.until())) == 1
+    assert len(run.state.history[run.missed_evaluation - 1].evaluations) == 2
+
+
+def test_a_rollback_to_before_it_goes_on_at_the_longer_runs_rate():
+    (change,) = extensions(run_with(falling).until())
+    run = run_with(falling).until(change.after_round + 2)
+    run.ask(RollBack(run.state.known_rules.training, change.after_round))
+    assert run.state.training.start_fraction == pytest.approx(change.training.start_fraction)
+    assert run.until().passes(ADA) == pytest.approx(6, abs=0.05)

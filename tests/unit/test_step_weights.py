@@ -123,3 +123,8 @@ def test_few_records_are_not_balanced():
     manifest = manifest_with(step_weights="balanced")
     few = replace(training_of(manifest.training), has_few_records=True)
     assert step_weight(manifest.plan(1, "", training=few), 9600) == 9600
+
+
+def test_no_claim_of_more_records_gets_a_balanced_site_more_weight():
+    assert {step_weight(balanced_plan(), records) for records in (96, 9600, 10**9)} == {96}
+    assert step_weight(balanced_plan(), 24) == 48

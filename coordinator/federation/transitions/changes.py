@@ -32,6 +32,7 @@ from raflora.coordinator.federation.requests import (
 from raflora.coordinator.federation.rounds import Kind, RoundRecord
 from raflora.coordinator.federation.schedule import LENGTH_SETTINGS, Change, Training
 from raflora.coordinator.federation.state import Phase, Rules, State
+from raflora.coordinator.federation.transitions.extension import extended_fraction
 from raflora.coordinator.federation.transitions.sizing import sized_passes
 from raflora.coordinator.federation.workload import rounds_for
 
@@ -168,7 +169,8 @@ def _training_after(state: State, target: RoundRecord, initial: Training) -> Tra
     """Return the current settings at the rate that followed `target`, or at a rate that has been chosen since."""
     current = state.training or initial
     then = target.training or initial
-    fraction = then.fraction(target.number + 1, target.num_rounds or state.configured_rounds)
+    planned = then.fraction(target.number + 1, target.num_rounds or state.configured_rounds)
+    fraction = extended_fraction(state, target.number) or planned
     if current.learning_rate != then.learning_rate:
         for change in reversed(state.changes):  # back to the change that chose the current rate
             if change.training.learning_rate != current.learning_rate:

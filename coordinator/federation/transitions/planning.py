@@ -11,7 +11,7 @@ from raflora.common.recipe.round_plan import RoundPlan, Workload, duration_of, p
 from raflora.coordinator.federation.events import TrainingChanged
 from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.state import State
-from raflora.coordinator.federation.workload import rounds_left, workload_of
+from raflora.coordinator.federation.workload import rounds_left, with_fixed_rounds, workload_of
 
 _DRIFT = 1.5  # the factor by which the best number of rounds may differ from the planned one
 _SLACK = 1.01
@@ -22,9 +22,7 @@ def due_plan(state: State, now: float) -> TrainingChanged | None:
     if (load := workload_of(state, now)) is None:
         return None
     current = rounds_left(state)
-    with_budget = (client for client in state.clients.values() if client.profile.privacy and not client.is_shut_out)
-    if fixed := [c.client_id for c in (*state.training_clients, *with_budget) if not c.profile.min_round_examples]:
-        # A privacy budget is divided among the rounds that were announced, so these stay as they are.
+    if fixed := with_fixed_rounds(state):
         whole = RoundPlan(max(1, round(load.work)), 1.0, f"{min(fixed)} cannot take short rounds")
         return _change_to(whole, load, state) if current.local_epochs != 1 else None
     if load.skipping(current) and not (state.training and state.training.is_below_block):

@@ -59,7 +59,7 @@ class Choice:
     """The result of the selection."""
 
     kept: Kept
-    fraction: float = 1.0  # that of the personalized adapter, even if another one is kept
+    fraction: float = USUAL_FRACTION  # that of the personalized adapter, even if another one is kept
 
 
 def plan_for(rounds: Sequence[TrainingPlan], num_examples: int, max_pass_steps: float = inf) -> LocalPlan:
