@@ -257,8 +257,9 @@ class RoundsConfig(Section):
     `raflora init` writes 256 for language models."""
     skip_small_sites: bool = False
     """With `passes`, let a small site train in only some rounds, with the same passes and weightier updates, so that
-    the rounds can be shorter. Every round keeps three organizations and `min_clients` sites. Under secure aggregation,
-    it keeps `min_organisations`, so that one dropout repeats the round, and all workers need 0.8.0.
+    the rounds can be shorter. Every round selects three organizations and `min_clients` sites; with dropouts,
+    `quorum` decides. Under secure aggregation, it selects `min_organisations`, so that one dropout repeats the round,
+    and all workers need 0.8.0.
     `raflora init` sets it for language models."""
     adapt_to_size: bool = False
     """With `passes`, let sites that have fewer than 768 records in all use drift correction in place of server

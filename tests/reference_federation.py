@@ -24,6 +24,8 @@ LEARNING_RATE = 1e-3
 FINAL_FRACTION = 0.1
 PARTS = 3  # a pass over a site's records takes three rounds
 MUON_MOMENTUM = 0.8
+STEP_OF_A = 60  # a step's spectral norm over the learning rate
+STEP_OF_B = 80  # the same, relative to the base model's weights
 
 
 @dataclass
@@ -43,7 +45,11 @@ class Layer:
 
 
 def federate(model, examples, collator, manifest, sites):
-    """Return each adapted layer's change after all rounds. `model` is a transformers model without an adapter."""
+    """Return each adapted layer's change after all rounds.
+
+    `model` is a transformers model without an adapter, and `manifest` holds the federation's settings. Each site has a
+    rank, and the indices of its records among the tokenized `examples`.
+    """
     num_rounds = round(manifest.rounds.passes * PARTS)
     adapter = tensors_of(manifest.first_adapter())  # by layer, (B, A): B is zero, and A has random orthonormal rows
     earlier = adapter
@@ -77,7 +83,7 @@ def train(model, layers, batches, rate):
     """Take one Muon step per batch. Its length does not depend on the gradient's."""
     base = {name: model.get_submodule(name).weight.detach() for name in layers}
     rank, global_rank = next((len(layer.A), len(layer.K)) for layer in layers.values())
-    of_B = 80 * weight_scale(base.values()) / sqrt(len(layers)) * min(4, sqrt(global_rank / rank))
+    of_B = STEP_OF_B * weight_scale(base.values()) / sqrt(len(layers)) * min(4, sqrt(global_rank / rank))
     rate *= sqrt(4 / max(4, len(batches)))  # the noise of many steps adds up
     for batch in batches:
         weights = {f"{name}.weight": base[name] + layer.product() for name, layer in layers.items()}
@@ -85,7 +91,7 @@ def train(model, layers, batches, rate):
         for name, layer in layers.items():
             if is_token_layer(name):
                 continue
-            steps = 60, of_B, of_B / 2
+            steps = STEP_OF_A, of_B, of_B / 2
             for matrix, velocity, step in zip((layer.A, layer.B, layer.K), layer.velocities, steps, strict=True):
                 if matrix.grad.any():  # A has no gradient while B is zero
                     gradient = matrix.grad / matrix.grad.norm()
@@ -136,6 +142,7 @@ def update_weight(num_examples, manifest):
     """Return a site's weight. A site moves with the root of its steps, so that is divided out.
 
     It then moves the global adapter with the root of its records, or without balanced weights with their number.
+    Balanced weights are thus equal for all sites that take at least four steps.
     """
     usual = 4 * manifest.training.batch_size * PARTS  # the records of a site that takes four steps in a round
     size = sqrt(num_examples * usual) if manifest.aggregation.step_weights == "balanced" else num_examples
@@ -161,7 +168,7 @@ def merge(previous, earlier, updates, weights, beta):
             P += weight / sum(weights) * change
     U = functional.normalize(B, dim=0) if B.any() else updates[0].U
     for update, weight in zip(updates, weights, strict=True):
-        P += weight / sum(weights) * U @ update.K @ A
+        P += weight / sum(weights) * U @ update.K @ A  # the rows of A have unit length, so V is A
     moved = (P + beta * (P - W) + beta**2 * (W - earlier[0] @ earlier[1])).detach()  # Nesterov's momentum
     if not moved.any():
         return previous

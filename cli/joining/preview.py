@@ -16,6 +16,7 @@ from raflora.cli.support.formatting import plain
 from raflora.common.errors import ConfigError
 from raflora.common.modes import Protection
 from raflora.common.privacy.noise import DEFAULT_DELTA
+from raflora.common.recipe.defaults import RECIPE_5
 from raflora.common.recipe.round_plan import MAX_ROUNDS
 from raflora.common.reports.counts import CountsStatus, class_names, explain_status
 from raflora.common.reports.data_findings import site_findings
@@ -217,7 +218,9 @@ def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[s
             sends_sketch = BASIS_SKETCH.name in offer_by_settings(config, handshake).sent
             what = "An update or a sketch" if sends_sketch else "An update"
             yield disclosure.SHORT_ROUNDS.format(rounds=MAX_ROUNDS, what=what, records=fewest)
-            yield from [disclosure.MAX_PASSES.format(passes=handshake.max_passes)] if handshake.max_passes else ()
+            if handshake.max_passes:
+                small = RECIPE_5.parts * MIN_BATCHES * handshake.batch_size
+                yield disclosure.MAX_PASSES.format(passes=handshake.max_passes, records=small)
         elif policy.privacy is None:
             yield disclosure.PARTIAL_UPDATES.format(batches=MIN_BATCHES)
     if handshake.protection.is_masked:

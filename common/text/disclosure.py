@@ -32,8 +32,8 @@ SHORT_ROUNDS = (
     "reveals more of each. To raise this minimum, which the coordinator is told: --set policy.min_examples=N"
 )
 MAX_PASSES = (
-    "these updates make up to {passes:g} passes over this site's records. A small site or federation makes more, and "
-    "the operator can add some"
+    "these updates make up to {passes:g} passes over this site's records, or up to three times as many if it has fewer "
+    "than {records} of them. The operator can add passes, and so can the rule for a federation with few records"
 )
 PARTIAL_UPDATES = (
     "if a round's time runs out, an update from fewer records, which reveals more of each, and its number of steps: "

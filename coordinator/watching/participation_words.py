@@ -99,11 +99,12 @@ def round_warnings(state: State) -> Iterator[tuple[str, str]]:
 
 
 def _passes(by_site: dict[str, float]) -> str:
-    """List the sites with the fewest passes first, or say that all have the same."""
+    """List the sites with the fewest passes and the one with the most, or say that all have the same."""
     figures = {name: f"{round(by_site[name], 2):g}" for name in sorted(by_site, key=lambda name: by_site[name])}
     if len(set(figures.values())) == 1:
         return f"{next(iter(figures.values()))} at each site"
-    return _listed([f"{figure} at {name}" for name, figure in figures.items()])
+    *fewer, most = (f"{figure} at {name}" for name, figure in figures.items())
+    return f"{_listed(fewer)}, and {most}" if len(fewer) > _SHOWN else ", ".join([*fewer, most])
 
 
 def _listed(items: Sequence[str]) -> str:

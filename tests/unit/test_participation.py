@@ -13,6 +13,7 @@ from raflora.coordinator.federation.rounds import Evaluation, PartialSteps, Upda
 from raflora.coordinator.federation.state import StoppingRules
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.watching.participation import pace_of, participation_in, record_with_passes
+from raflora.coordinator.watching.participation_words import _passes
 from raflora.coordinator.watching.summary import summary_of
 from raflora.coordinator.watching.verdict import Trend, verdict_of
 from raflora.coordinator.watching.warnings import participation_warnings
@@ -144,3 +145,8 @@ def test_a_harder_site_that_joins_the_score_is_no_sign_of_instability():
         Trend.UNKNOWN,
         "no verdict before 3 rounds are evaluated at the same sites",
     )
+
+
+def test_a_long_list_of_passes_still_shows_the_site_with_the_most():
+    words = _passes({"a": 3, "b": 3, "c": 3, "d": 3, "small": 9})
+    assert words == "3 at a, 3 at b, 3 at c and 1 more, and 9 at small"
