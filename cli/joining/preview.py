@@ -214,13 +214,7 @@ def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[s
             )
         )
         if handshake.plans_rounds and has_builtin_steps(config):
-            fewest = max(policy.min_examples, (MIN_BATCHES - 1) * handshake.batch_size + 1)
-            sends_sketch = BASIS_SKETCH.name in offer_by_settings(config, handshake).sent
-            what = "An update or a sketch" if sends_sketch else "An update"
-            yield disclosure.SHORT_ROUNDS.format(rounds=MAX_ROUNDS, what=what, records=fewest)
-            if handshake.max_passes:
-                small = RECIPE_5.parts * MIN_BATCHES * handshake.batch_size
-                yield disclosure.MAX_PASSES.format(passes=handshake.max_passes, records=small)
+            yield from _planned_rounds(config, handshake)
         elif policy.privacy is None:
             yield disclosure.PARTIAL_UPDATES.format(batches=MIN_BATCHES)
     if handshake.protection.is_masked:
@@ -271,6 +265,16 @@ def consent_settings(config: WorkerConfig, handshake: HandshakeResult) -> list[s
     sends |= {"may_send_preprocessing": True} if offers_preprocessing(config, handshake) else {}
     sends |= {"may_send_own_results": False} if is_summing(config, handshake) else {}
     return [f"policy.{setting}={str(does).lower()}" for setting, does in sends.items()]
+
+
+def _planned_rounds(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
+    fewest = max(config.policy.min_examples, (MIN_BATCHES - 1) * handshake.batch_size + 1)
+    sends_sketch = BASIS_SKETCH.name in offer_by_settings(config, handshake).sent
+    what = "An update or a sketch" if sends_sketch else "An update"
+    yield disclosure.SHORT_ROUNDS.format(rounds=MAX_ROUNDS, what=what, records=fewest)
+    if handshake.max_passes:
+        small = RECIPE_5.parts * MIN_BATCHES * handshake.batch_size  # with fewer, a site has fewer parts
+        yield disclosure.MAX_PASSES.format(passes=handshake.max_passes, records=small)
 
 
 def _listed_words(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from functools import lru_cache
 from math import inf
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from raflora.common.errors import ConfigError
 
@@ -219,7 +219,7 @@ def recipe_named(name: str) -> Recipe:
     if version not in VERSIONS:
         raise ConfigError(f"recipe {version!r}: this release knows {', '.join(VERSIONS)}; upgrade raflora")
     changes = dict(override.split("=") for override in overrides)
-    known = {field.name: bool if field.type is bool else float for field in fields(Recipe)}
+    known: dict[str, Any] = {field.name: bool if field.type is bool else float for field in fields(Recipe)}
     try:
         return replace(VERSIONS[version], **{key: known[key](float(value)) for key, value in changes.items()})
     except (KeyError, ValueError):
