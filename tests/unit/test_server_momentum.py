@@ -14,6 +14,7 @@ from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.momentum import Momentum, coefficient_of
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.federation.events import AdapterPublished
+from raflora.coordinator.federation.rounds import Update
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.global_adapter.server_momentum import momentum_of
 from raflora.coordinator.initialization import check_settings
@@ -105,7 +106,7 @@ def test_a_method_that_discards_the_previous_adapter_rejects_momentum():
 def test_automatic_momentum_is_off_for_a_method_without_it(method, tmp_path):
     config = config_of(tmp_path, aggregation__momentum="auto", aggregation__method=method)
     check_settings(config)
-    inputs = (SimpleNamespace(update=SimpleNamespace(num_examples=5)),) * 6
+    inputs = (SimpleNamespace(update=Update("", 0, 5)),) * 6
     found = momentum_of(Aggregate(3, 1, "b", inputs, earlier_digest="a"), Manifest.of(config, SPEC, ""), str)
     assert (found is None) == (method == "fedit")
 
@@ -116,6 +117,6 @@ def test_a_round_below_a_closed_form_head_of_few_classes_has_no_momentum(head, h
     classes = {"model__task": "sequence-classification", "model__labels": ["a", "b", "c"]}
     adapter = {"adapter__head": head, "adapter__modules_to_save": ["head"]}
     config = config_of(tmp_path, aggregation__momentum="auto", **adapter, **classes)
-    inputs = (SimpleNamespace(update=SimpleNamespace(num_examples=5)),) * 6
+    inputs = (SimpleNamespace(update=Update("", 0, 5)),) * 6
     found = momentum_of(Aggregate(3, 1, "b", inputs, earlier_digest="a"), Manifest.of(config, spec, ""), str)
     assert (found is not None) == has_momentum
