@@ -154,7 +154,7 @@ def _missing_owners(state: State, rank: int) -> list[str]:
     """Return the inactive or failing clients that would train this rank. Active ones may be new or not sampled."""
     members = [client for client in state.clients.values() if not client.is_shut_out]
     if rank > shared_rank(state.known_rules, members):
-        return []  # too few organizations have it for a secure sum, whoever returns
+        return []  # too few organizations have it for a secure sum, even if a lost site returns
     return [
         f"{client.client_id} ({f'failed: {_failure_reason(client)}' if client.is_active else client.status})"
         for client in members
