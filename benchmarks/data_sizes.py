@@ -52,7 +52,7 @@ from raflora.simulation.engine.local_pass import SimulatedSite
 from raflora.simulation.engine.personalization import FinishedFederation
 from raflora.simulation.engine.timing import Speed
 from raflora.simulation.experiment import PrivacySection
-from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter
+from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter, interpolated, untrained
 from raflora.worker.agent.personalization.recipe import local_only, single_run
 from raflora.worker.trainer.quiet import silence_libraries
 
@@ -98,7 +98,7 @@ def run(bed: Testbed, arm: str, global_rank: int) -> dict[str, Any]:
     kind, *words = arm.split()
     if kind in ("alone", "pooled"):
         learners = bed.sites if kind == "alone" else [replace(pooled_client(bed.sites), rank=global_rank)]
-        return mean_losses(bed, [trained_alone(bed, site, float(words[0])).adapter for site in learners])
+        return mean_losses(bed, [trained_alone(bed, site, float(words[0]))[-1].adapter for site in learners])
     checkpoint = federate(bed, kind, words, global_rank).checkpoint
     reports = [report_from_json(record.report_json)[0].clipping for record in checkpoint.state.history]
     clipping = {
@@ -187,12 +187,20 @@ def _settings(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -
 
 
 def trained_alone(
-    bed: Testbed, site: SimulatedClient, rate: float, *, steps: int = 0, core_rank: int = 0
-) -> SiteAdapter:
-    """Train one site from the base model: plain LoRA with AdamW or, with a `core_rank`, the default's task."""
-    task = manifest_of(bed, "recipe-5", (), core_rank or site.rank).plan(1, "")
-    stage = single_run(replace(task, seed=0), rate, steps or PASSES * ceil(site.num_examples / _BATCH_SIZE))
-    return SimulatedSite(bed.work, site).train_alone(stage if core_rank else local_only(stage), core_rank or site.rank)
+    bed: Testbed, site: SimulatedClient, rate: float, *, steps: int = 0, core_rank: int = 0, checkpoints: int = 1
+) -> list[SiteAdapter]:
+    """Train one site from the base model: plain LoRA with AdamW or, with a `core_rank`, the default's task.
+
+    Returns so many evenly spaced checkpoints, of which the last is the run's end.
+    """
+    steps = steps or PASSES * ceil(site.num_examples / _BATCH_SIZE)
+    plan = manifest_of(bed, "recipe-5", (), core_rank or site.rank).plan(1, "")
+    stage = single_run(replace(plan, seed=0), rate, steps)
+    start = untrained(bed.work.spec, rank=site.rank, global_rank=core_rank or site.rank)
+    task = SimulatedSite(bed.work, site).task_for(start, stage if core_rank else local_only(stage))
+    earlier = tuple(steps * number // checkpoints for number in range(1, checkpoints))
+    update = bed.work.train(replace(task, checkpoint_steps=earlier))
+    return [interpolated(start, each, 1.0) for each in (*update.checkpoints, update.adapter)]
 
 
 def mean_losses(bed: Testbed, adapters: Sequence[Adapter]) -> dict[str, float]:

@@ -10,11 +10,13 @@ every second one, including the smallest, has an eighth of the global rank. An a
   default           what `raflora init` writes, then each site's local pass and its choice, without the baseline
   fedavg RATE       the mean of factors at the smallest rank, then the same local pass
 
-The baselines take the steps of a default run of three passes and its local pass, or with `long` of six passes.
+The baselines take the steps of a default run of three passes and its local pass. With `long`, they take those of six
+passes, and keep the best of eight checkpoints by the validation loss.
 The last two take the words of data_sizes.py, such as `secure` or `rounds.overhead_share=0.1`.
 They also take these:
 
   with-baseline     each site also trains its local-only baseline, and keeps it if it is clearly better, like a worker
+  candidates        also scores other local passes, and how often a site chooses wrongly (local_passes.py)
   global-only       no site makes its local pass
   full-ranks        a control in which every site has the global rank
 
@@ -29,7 +31,7 @@ from functools import partial
 from itertools import cycle
 from math import ceil
 from pathlib import Path
-from statistics import mode
+from statistics import fmean, mode
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -39,6 +41,7 @@ from benchmarks import testbed
 from benchmarks.common.resumable_arms import run_missing_arms
 from benchmarks.common.unpadded_work import UnpaddedWork
 from benchmarks.data_sizes import HOLDOUT, PASSES, federate, manifest_of, pairs_by_site, trained_alone
+from benchmarks.local_passes import candidate_figures
 from benchmarks.real_sources import SOURCES
 from benchmarks.site_model_tables import CHAT_MODEL, print_tables
 from benchmarks.testbed_sites import GLOBAL_RANK, Testbed, load_splits
@@ -68,6 +71,7 @@ _SIZE_RATIO = 10
 _HELD_OUT = {testbed.MODEL: (80, 150), CHAT_MODEL: (20, 100)}  # the most validation and test records of a site
 _CHOOSING_SHARE = HOLDOUT / 3  # a site chooses by as few validation records as its default holdout would give it
 _MIN_CHOOSING = 4
+_CHECKPOINTS = 8
 _SAME_PASSES = (f"training.epoch_parts={RECIPE_5.parts}", "splits_epochs=1")  # see _total_steps
 _SETTING = ("model", "source", "records")
 
@@ -99,13 +103,15 @@ def run(bed: Testbed, arm: str) -> dict[str, Any]:
         return _federated(bed, kind, words)
     if kind == "base":
         return {"sites": {site.client_id: _trivial_figures(bed, site) for site in bed.sites}}
-    rate = float(words[0])
-    steps = [_total_steps(site, RECIPE_5.max_passes if "long" in words else PASSES) for site in bed.sites]
+    is_long = "long" in words
+    steps = [_total_steps(site, RECIPE_5.max_passes if is_long else PASSES) for site in bed.sites]
+    core_rank = GLOBAL_RANK if kind == "alone-muon" else 0
+    checkpoints = _CHECKPOINTS if is_long else 1
+    train = partial(trained_alone, bed, rate=float(words[0]), core_rank=core_rank, checkpoints=checkpoints)
     if kind == "pooled":
-        models = [trained_alone(bed, pooled_client(bed.sites), rate, steps=sum(steps))]
+        models = [_best(bed, bed.sites, train(pooled_client(bed.sites), steps=sum(steps)))]
     else:
-        train = partial(trained_alone, bed, rate=rate, core_rank=GLOBAL_RANK if kind == "alone-muon" else 0)
-        models = [train(site, steps=own) for site, own in zip(bed.sites, steps, strict=True)]
+        models = [_best(bed, [site], train(site, steps=own)) for site, own in zip(bed.sites, steps, strict=True)]
     return {"sites": {site.client_id: _figures(bed, site, model) for site, model in zip(bed.sites, cycle(models))}}
 
 
@@ -127,6 +133,13 @@ def _total_steps(site: SimulatedClient, passes: float) -> int:
     size = RECIPE_5.batch_size
     passes *= RECIPE_5.parts / len(parts_of(records, RECIPE_5.parts, size))
     return round(passes * ceil(records / size)) + local_steps(records, size)
+
+
+def _best(bed: Testbed, sites: Sequence[SimulatedClient], checkpoints: Sequence[SiteAdapter]) -> SiteAdapter:
+    def loss(model: SiteAdapter) -> float:
+        return fmean(fmean(SimulatedSite(bed.work, site).scores(model, site.validation).losses) for site in sites)
+
+    return min(checkpoints, key=loss) if checkpoints[1:] else checkpoints[0]
 
 
 def _federated(bed: Testbed, kind: str, words: Sequence[str]) -> dict[str, Any]:
@@ -161,6 +174,7 @@ def _personalized(
     return {
         **_figures(bed, site, found[choice.kept]),
         "global": _figures(bed, site, received),
+        **(candidate_figures(bed, site, received, planned, len(few)) if "candidates" in words else {}),
         **({"baseline": _figures(bed, site, found[Kept.ALONE])} if Kept.ALONE in found else {}),
         "kept": choice.kept,
         "fraction": choice.fraction,

@@ -61,7 +61,11 @@ class SimulatedSite:
 
     def train(self, start: SiteAdapter, stage: Stage) -> Adapter:
         """Run a stage, and return its update. Raises WorkDiverged."""
-        task = LocalTask(
+        return self.work.train(self.task_for(start, stage)).adapter
+
+    def task_for(self, start: SiteAdapter, stage: Stage) -> LocalTask:
+        """Return the task that runs a stage."""
+        return LocalTask(
             client=self.client,
             adapter=start.adapter,
             scaling=self.scaling,
@@ -71,4 +75,3 @@ class SimulatedSite:
             extra_core_rank=start.core_rank,
             decays=stage.decays,
         )
-        return self.work.train(task).adapter
