@@ -9,6 +9,7 @@ from enum import Enum, auto
 from typing import Any
 
 CUSTOM = "custom"  # the task in which every site runs a custom training script
+CAUSAL_LM = "causal-lm"
 SEQ2SEQ = "seq2seq"
 IMAGE_TEXT = "image-text-to-text"
 IMAGE_TEXT_TOKENS = 2048  # the data.max_length that joining writes for it; one image may take a thousand
@@ -142,7 +143,7 @@ TASKS: Mapping[str, TaskSpec] = {spec.name: spec for spec in (
              Input.IMAGE, Target.CLASS, *_IMAGES, init_metric="balanced_accuracy"),
     TaskSpec("feature-classification", "classification of precomputed features", "classification:FeatureClassification",
              Input.FEATURES, Target.CLASS, "", "", init_metric="balanced_accuracy"),
-    TaskSpec("causal-lm", "text generation", "language.causal:CausalLanguageModel",
+    TaskSpec(CAUSAL_LM, "text generation", "language.causal:CausalLanguageModel",
              Input.PROMPT, Target.TEXT, _LANGUAGE_MODEL, "text-generation", "whole_answers"),
     TaskSpec("token-classification", "named-entity recognition", "entities.recognition:TokenClassification",
              Input.TEXT, Target.TAGS, "AutoModelForTokenClassification", "token-classification", "f1", "macro_f1"),

@@ -486,6 +486,11 @@ class TrainingConfig(Section):
     """Do not train the layers whose input depends on the token alone, since their update lists the round's words.
     `raflora init` sets it for models that read or write text. Workers up to 0.7.0 still train these layers, so they
     get a warning, and are refused under secure aggregation."""
+    replay: bool = False
+    """Also train a chat model on conversations that its base model writes at each site, so that it keeps its general
+    knowledge. `raflora init` sets it for `causal-lm`. Turn it off for a model that will only ever do one task, or that
+    should answer every question differently. Rounds with a privacy budget, custom scripts and workers up to 0.9.0 do
+    without it."""
 
 
 class RecoveryConfig(Section):

@@ -69,7 +69,7 @@ _CLIPPING = """\
 max_change = 4.0                  # clip updates larger than this multiple of the median update
 """
 _SHRINKAGE = """\
-shrinkage = {rule:<21} # a rank that few sites train moves less; see `raflora docs method`
+shrinkage = "sqrt-share"          # a rank that few sites train moves less; see `raflora docs method`
 """
 _STEP_WEIGHTS = """\
 step_weights = "balanced"         # a site counts by the root of its records, so that small sites' topics are learned
@@ -98,6 +98,9 @@ epoch_parts = {parts:<19} # the fewest rounds that share a pass over a site's re
 _FROZEN_LAYERS = """\
 freeze_token_layers = true        # the update of a layer that sees only the token would list the records' words
 """
+_REPLAY = """\
+replay = true                     # a chat model keeps its general knowledge; see `raflora docs forgetting`
+"""
 _MAX_PASSES = """
 max_passes = {passes:<20} # the run makes up to this many if its validation loss clearly falls"""
 _MIN_RECORDS = """
@@ -124,7 +127,7 @@ method = "core"
 learning_rate = 1e-2              # scales the coordinator's step, which also shrinks with the noise
 final_fraction = 0.3              # the last round's share of the learning rate
 batch_size = 32                   # records at a time; each round reads all of a site's records once
-""",
+{replay}""",
 }
 _NORMALIZED_STEP = """\
 momentum = 0.7
@@ -161,13 +164,15 @@ def default_sections(
     The width of the narrowest layer and the number of LoRA parameters per rank limit the global rank; 0 means unknown.
     A large model gets a smaller download, except in a warm start, where that would degrade the given adapter.
     """
+    row = new_defaults(task, recipe)
     if method == "core":
         sections = _core_sections(masked=masked, narrowest_layer=narrowest_layer, per_rank=per_rank)
     else:
-        row = new_defaults(task, recipe)
         sections = render(row, masked=masked, narrowest_layer=narrowest_layer, per_rank=per_rank, is_warm=is_warm)
-    if task and task_spec(task).reads_tokens:
+    if task and task_spec(task).reads_tokens and (row.freezes_token_layers or method == "core"):
         sections["training"] += _FROZEN_LAYERS
+    if row.uses_replay:
+        sections["training"] += _REPLAY
     return sections
 
 
@@ -199,7 +204,7 @@ def render(
         _SUMS if masked or (per_rank >= LARGE_MODEL and row.transfer == "changes") else "",
         _MASKED if masked else "",
         _WIDE_CORES if masked and has_moments else "",
-        _SHRINKAGE.format(rule=json.dumps(row.shrinkage)),
+        _SHRINKAGE,
         _STEP_WEIGHTS if row.optimizer == "muon" else "",
         _MOMENTUM if row.momentum else "",
         _CLIPPING,
@@ -227,8 +232,9 @@ def private_sections(epsilon: float, *, narrowest_layer: int = 0, task: str = ""
     most, step = (_USUAL_RANK, _ORTHOGONAL_STEP) if row is LANGUAGE_MODEL else (32, _NORMALIZED_STEP)
     rank = _fitting_rank(most, narrowest_layer, per_rank)
     head = _HEAD if row.head else ""
+    replay = _REPLAY if new_defaults(task).uses_replay else ""  # for the sites' personalization
     return {
-        name: text.format(rank=rank, head=head, masks=_MASKED, epsilon=epsilon, step=step)
+        name: text.format(rank=rank, head=head, masks=_MASKED, epsilon=epsilon, step=step, replay=replay)
         for name, text in _PRIVATE.items()
     }
 

@@ -107,6 +107,7 @@ _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("training", "drift_correction"): False,
     ("training", "epoch_parts"): 1,
     ("training", "freeze_token_layers"): False,
+    ("training", "replay"): False,
     ("aggregation", "momentum"): 0.0,
     ("aggregation", "masked"): False,
     ("aggregation", "secure_reports"): False,
@@ -546,6 +547,7 @@ def build_plan(training: TrainingConfig, *, learning_rate: float, seed: int, fre
         freezes_lora_A=freezes_lora_A,
         lora_dropout=training.lora_dropout,
         freezes_token_layers=training.freeze_token_layers,
+        uses_replay=training.replay,
     )
 
 

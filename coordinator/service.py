@@ -41,6 +41,7 @@ from raflora.coordinator.federation.requests import (
     NoteSilence,
     Outcome,
     ReportGain,
+    ReportRetention,
     check_join,
 )
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, ReplicaRecord
@@ -253,7 +254,7 @@ class CoordinatorService:
         await self.known_member(client_id, enrol_key)
         await self.change(Leave(client_id, plain(reason, MAX_FAILURE_CHARS)))
 
-    async def change(self, request: Join | Leave | Fail | ReportGain) -> Transition:
+    async def change(self, request: Join | Leave | Fail | ReportGain | ReportRetention) -> Transition:
         """Submit a known member's request, subject to its rate limit."""
         self._check_rate_limit(request.client_id)
         transition = await self.engine.submit(request)

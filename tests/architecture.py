@@ -82,7 +82,7 @@ CALLED_ONLY_IN: Mapping[tuple[str, ...], tuple[str, ...]] = {
     ("*.submit_evaluation", "*.answer_step", "*uploads.send", "*uploads.submit"): (_RUNNER,),
     ("*ledger.spend", "*.charge"): (_RUNNER,),
     ("*.submit_update", "*.begin_upload", "*client.upload", "*transfers.upload"): ("worker/agent/transport/*",),
-    ("*client.join", "*client.leave", "*.fail_task", "*.report_gain"): (_NOTICES,),
+    ("*client.join", "*client.leave", "*.fail_task", "*.report_gain", "*.report_retention"): (_NOTICES,),
     ("*.heartbeat",): ("worker/agent/lease.py",),
 }
 

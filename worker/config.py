@@ -391,6 +391,10 @@ class SitePolicy(_SumSwitches):
     """Whether to send the preprocessing settings that exports publish: maximum length, prompt format and template, and
     image size and range. A measured range is withheld with `privacy`, or if `may_send_metrics` or
     `may_send_data_summary` is false. Unset: true, unless this worker has already joined without sending them."""
+    may_send_retention: bool | None = None
+    """Whether to send how many built-in general questions a chat model's global adapter gets right. No record is read
+    for that. Unset: true, unless `may_send_metrics` is false at a site without `privacy`, or this worker has already
+    joined without this offer."""
     min_cell_size: int = Field(default=1, ge=1)
     """Minimum number of records behind any count in the class counts and the data summary. Smaller cells of the
     confusion matrix are rounded to 0 or to this value, smaller score bins are merged, and other small counts are

@@ -39,8 +39,8 @@ _BOUNDARY = re.compile(rb'\n|(?=\{"attempt": \d+, "digest": ")')
 class EgressEntry:
     """One entry in the egress log. Only updates contain LoRA factors."""
 
-    # "join", "update", "statistics", "sketch", "evaluation", "gain", "failure", "masking" (other secure aggregation
-    # messages), or OPT_OUT
+    # "join", "update", "statistics", "sketch", "evaluation", "gain", "retention", "failure", "masking" (other secure
+    # aggregation messages), or OPT_OUT
     kind: str
     round: int = 0
     attempt: int = 0
@@ -56,7 +56,8 @@ class EgressEntry:
     words: str = ""
     training: str = ""  # for a DP-SGD update or a noised sum, the digest of its entry in the privacy ledger
     # For a join, the data summary. For an evaluation, its class counts. For an update or a sketch, the number of layers
-    # whose input moments or sketch it holds. For a gain, the adapter that is kept. Omitted from the line if empty.
+    # whose input moments or sketch it holds. For a gain, the adapter that is kept. For a retention, its counts.
+    # Omitted from the line if empty.
     report: Mapping[str, object] = field(default_factory=dict)
 
 

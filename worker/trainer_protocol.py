@@ -86,6 +86,7 @@ class Load:
     keeps_holdout: bool = False  # `data.test` comes in addition, so the held-out records must still not be trained on
     batch_size: int = 0  # of the coming rounds, for Loaded.batched_examples; 0: not known
     lists_token_layers: bool = False  # request Loaded.token_layers
+    uses_replay: bool = False  # as in TrainingPlan; its conversations are written now, so that no round waits for them
 
 
 @dataclass(frozen=True)

@@ -28,7 +28,13 @@ from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
 from raflora.worker.agent.guard.policy import freezes_token_layers, has_builtin_steps
-from raflora.worker.agent.guard.report_offer import is_summing, limits_of, offer_by_settings, offers_preprocessing
+from raflora.worker.agent.guard.report_offer import (
+    is_summing,
+    limits_of,
+    offer_by_settings,
+    offers_preprocessing,
+    offers_retention,
+)
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.agent.personalization.selection import too_few_to_compare
 from raflora.worker.agent.privacy.counts import has_noised_counts
@@ -228,8 +234,7 @@ def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[s
         yield f"{disclosure.describe_metrics(handshake.model.task)}; {seen}"
     elif policy.may_send_metrics and not is_summing(config, handshake):
         yield disclosure.describe_metrics(handshake.model.task)
-    if policy.may_send_gain and policy.may_send_metrics:
-        yield disclosure.GAIN
+    yield from _final_reports(config, handshake)
     yield disclosure.PROGRESS
     yield disclosure.TECHNICAL
     yield (
@@ -263,8 +268,17 @@ def consent_settings(config: WorkerConfig, handshake: HandshakeResult) -> list[s
     offer = offer_by_settings(config, handshake)
     sends = {one.setting: one.name in offer.sent for one in offer.statuses if one.switch}
     sends |= {"may_send_preprocessing": True} if offers_preprocessing(config, handshake) else {}
+    sends |= {"may_send_retention": True} if offers_retention(config, handshake) else {}
     sends |= {"may_send_own_results": False} if is_summing(config, handshake) else {}
     return [f"policy.{setting}={str(does).lower()}" for setting, does in sends.items()]
+
+
+def _final_reports(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
+    policy = config.policy
+    if policy.may_send_gain and policy.may_send_metrics:
+        yield disclosure.GAIN
+    if offers_retention(config, handshake):
+        yield f"{disclosure.RETENTION} (to decline: --set policy.may_send_retention=false)"
 
 
 def _planned_rounds(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:

@@ -15,6 +15,7 @@ from raflora.cli.watching.advice import advice_for, count_unreported_gains, desc
 from raflora.cli.watching.summary import answers_in, has_finished, shown_forecast, shown_reports, shows_verdict
 from raflora.cli.web.curves import curve_point
 from raflora.cli.web.numbers import json_number
+from raflora.common.reports.retention import GLOBAL_ADAPTER, Retention
 from raflora.v1 import status_pb2 as pb
 
 MAX_SHOWN = 100  # clients listed for the open round, most urgent first; the dashboard counts the rest
@@ -75,6 +76,7 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
         "forecast": shown_forecast(status),
         "best": _best(status),
         "gains": _gains(status),
+        "retention": _retention(status),
         "reports": [_report(report, status) for report in shown_reports(status)],
         "sent_by_sites": list(status.sent_by_sites),
         "connected": status.clients_connected,
@@ -200,6 +202,11 @@ def _report(report: pb.MetricsReport, status: pb.FederationStatus) -> dict[str, 
         "is_best": report.round == status.best.round,
         "is_earlier": report.round != status.reports[0].round,
     }
+
+
+def _retention(status: pb.FederationStatus) -> list[str]:
+    counts = status.summary.retention
+    return list(Retention(tuple(counts.base), tuple(counts.kept)).sentences(GLOBAL_ADAPTER)) if counts.base else []
 
 
 def _gains(status: pb.FederationStatus) -> dict[str, Any] | None:

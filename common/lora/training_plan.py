@@ -57,6 +57,8 @@ class TrainingPlan:
     has_step_weights: bool = _since("0.8.7", False)
     # With step weights, a site counts by the root of its examples (update_weight.py).
     balances_sites: bool = _since("0.9.0", False)
+    # A chat model also trains on its base model's own conversations (trainer/replay/).
+    uses_replay: bool = _since("0.10.0", False)
 
     @property
     def has_parts(self) -> bool:

@@ -25,13 +25,14 @@ class Defaults:
     rounds: int
     rank: int  # the largest global rank; a model that is narrow or large gets less
     optimizer: Literal["adamw", "muon"] = "adamw"  # of the slices; Muon always trains the core matrices
-    shrinkage: Literal["sqrt-share", "share"] = "sqrt-share"  # of the ranks that only some sites train
     transfer: Literal["values", "changes"] = "values"
     large_model_rank: int = 128  # the largest global rank from about 1.5B parameters on
     is_language_model: bool = False  # it overfits soon, and its loss suffers from a ternary remainder
     min_round_records: int = 0  # of all sites together
     skips_small_sites: bool = False
     max_passes: int = 0  # while the validation loss clearly falls
+    uses_replay: bool = False
+    freezes_token_layers: bool = True  # docs/decisions/0043
 
 
 # A written text has many targets, so a batch of 4 suffices. Whitened steps are longer, so fewer of them suffice.
@@ -54,12 +55,13 @@ RECIPE_5 = replace(
     momentum=True,
     rank=128,
     optimizer="muon",
-    shrinkage="share",
     transfer="changes",
     large_model_rank=64,  # training it takes 2 GB at 8B
     min_round_records=256,  # docs/decisions/0043
     skips_small_sites=True,
     max_passes=6,
+    uses_replay=True,
+    freezes_token_layers=False,
 )
 
 BY_TASK = {

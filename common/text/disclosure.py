@@ -44,6 +44,10 @@ GAIN = (
     "its own, which one it keeps, an interval and the metric's name; for a language model, also the base model's score "
     "and the four losses. The coordinator can read these even with secure aggregation"
 )
+RETENTION = (
+    "at the end, for a chat model: how many built-in general questions the base model and the global adapter get "
+    "right, for which no record is read"
+)
 TECHNICAL = (
     "the site's name, certificate and software version; its device, memory, rank and speed; digests of the base "
     "model and its preprocessing; layer shapes; any privacy budget; the reason for a failure"

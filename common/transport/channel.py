@@ -246,6 +246,7 @@ _RETRIED = {
         "SubmitEvaluation",
         "FailTask",
         "ReportGain",
+        "ReportRetention",
         "Leave",
     ),
     "raflora.v1.StatusService": ("GetStatus", "ListRounds", "ListClients", "GetDataReport"),

@@ -22,6 +22,7 @@ from raflora.coordinator.federation.leaving import (
 )
 from raflora.coordinator.federation.pooling import EvaluationClosed, without_old_reports
 from raflora.coordinator.federation.ranks import SET_BY_OPERATOR
+from raflora.coordinator.federation.retention import RetentionReported
 from raflora.coordinator.federation.rounds import (
     Assignment,
     Cohort,
@@ -310,6 +311,7 @@ Event: TypeAlias = (
     | EvaluationAccepted
     | TaskFailed
     | GainReported
+    | RetentionReported
     | RoundExtended
     | RoundClosed
     | RoundAbandoned
@@ -369,6 +371,8 @@ def evolve(state: State, event: Event) -> State:  # noqa: C901, PLR0912 - one br
             return _task_failed(state, event)
         case GainReported(client_id, gain):
             return state.with_client(replace(state.clients[client_id], gain=gain))
+        case RetentionReported():
+            return replace(state, retention=event)
         case RoundExtended(deadline_at):
             return replace(state, open=replace(_open(state), deadline_at=deadline_at, is_extended=True))
         case DeadlineMoved(deadline_at):

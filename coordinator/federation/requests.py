@@ -11,6 +11,7 @@ from math import isfinite
 from typing import Any, TypeAlias
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.reports.retention import Retention
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import Event
 from raflora.coordinator.federation.gains import Gain
@@ -131,6 +132,15 @@ class ReportGain:
 
     client_id: str
     gain: Gain
+
+
+@dataclass(frozen=True)
+class ReportRetention:
+    """A client's report of what a round's global adapter keeps of its base model."""
+
+    client_id: str
+    round: int
+    retention: Retention
 
 
 @dataclass(frozen=True)
@@ -310,6 +320,7 @@ Request: TypeAlias = (
     | SubmitEvaluation
     | Fail
     | ReportGain
+    | ReportRetention
     | Pause
     | Resume
     | CloseRound

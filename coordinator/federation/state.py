@@ -19,10 +19,12 @@ from raflora.common.recipe.round_plan import evaluation_interval
 from raflora.common.recipe.versions import FIRST
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
+from raflora.common.reports.retention import Retention
 from raflora.common.reports.sums import ANSWER_SCORES, LEAKAGE
 from raflora.coordinator.federation.claims import PrivacyClaim, weakest
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.head import Head, Retraining
+from raflora.coordinator.federation.retention import RetentionReported
 from raflora.coordinator.federation.rounds import (
     Assignment,
     Audit,
@@ -312,6 +314,7 @@ class State:
     finish_at: float | None = None  # when the last round should end; 0: at any time; None: no limit has started
     scorings: tuple[Scoring, ...] = ()
     replica: ReplicaRecord | None = None  # of the global adapter, unless that is the initial one or a rollback's
+    retention: RetentionReported | None = None
 
     @property
     def known_rules(self) -> Rules:
@@ -371,6 +374,11 @@ class State:
     def reported_gains(self) -> dict[str, Gain]:
         """The latest gain of each member that has reported one."""
         return {name: client.gain for name, client in self.clients.items() if client.gain and not client.is_shut_out}
+
+    @property
+    def result_retention(self) -> Retention | None:
+        """What the adapter of `result_round` keeps, if a site has reported that."""
+        return self.retention.retention if self.retention and self.retention.round == self.result_round else None
 
     def start_of(self, number: int) -> int:
         """Return the round whose adapter a round starts from."""

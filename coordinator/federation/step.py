@@ -57,6 +57,7 @@ from raflora.coordinator.federation.requests import (
     PublishHead,
     PublishSums,
     ReportGain,
+    ReportRetention,
     Request,
     RequestAudit,
     Resume,
@@ -69,6 +70,7 @@ from raflora.coordinator.federation.requests import (
     Tick,
     Withdraw,
 )
+from raflora.coordinator.federation.retention import RetentionReported
 from raflora.coordinator.federation.rounds import (
     Assignment,
     Contribution,
@@ -294,6 +296,14 @@ def _report_gain(state: State, request: ReportGain, _now: float) -> Decision:
     return Outcome.ACCEPTED, (GainReported(request.client_id, request.gain),)
 
 
+def _report_retention(state: State, request: ReportRetention, _now: float) -> Decision:
+    known_client(state, request.client_id)
+    event = RetentionReported(request.round, request.retention)
+    if request.round != state.result_round or not event.replaces(state.retention):
+        return NOTHING
+    return Outcome.ACCEPTED, (event,)
+
+
 def _submitted_to(state: State, request: SubmitUpdate | SubmitEvaluation, kind: Kind) -> Assignment | Outcome:
     """Return the assignment that a submission belongs to, or the submission's outcome if its round is over."""
     opened = state.open
@@ -376,6 +386,7 @@ _DECISIONS: Mapping[type[Request], Callable[[State, Any, float], Decision]] = {
     SubmitEvaluation: _submit_evaluation,
     Fail: _fail,
     ReportGain: _report_gain,
+    ReportRetention: _report_retention,
     Pause: operating.pause,
     Resume: operating.resume,
     CloseRound: operating.close_round,

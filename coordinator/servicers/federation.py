@@ -23,6 +23,7 @@ from raflora.common.reports.data_summary import DataSummary, check_summary, summ
 from raflora.common.reports.preprocessing import Preprocessing, check_preprocessing, preprocessing_from
 from raflora.common.reports.protection import MAX_GROUP_BY_CHARS
 from raflora.common.reports.quantities import checked_sums
+from raflora.common.reports.retention import Retention
 from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
@@ -31,12 +32,19 @@ from raflora.common.telemetry.metric_names import FURTHER_GAIN_FIGURES
 from raflora.common.text.formatting import plain
 from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import CHUNK_BYTES
-from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, software_version
+from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, is_older, software_version
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.claims import UNITS, PrivacyClaim
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.pooling import max_count_bytes
-from raflora.coordinator.federation.requests import AnswerStep, Outcome, ReportGain, SubmitEvaluation, SubmitUpdate
+from raflora.coordinator.federation.requests import (
+    AnswerStep,
+    Outcome,
+    ReportGain,
+    ReportRetention,
+    SubmitEvaluation,
+    SubmitUpdate,
+)
 from raflora.coordinator.federation.rounds import Evaluation, Kind, PartialSteps, Update
 from raflora.coordinator.federation.state import MeasuredMemory, Phase, Profile
 from raflora.coordinator.global_adapter.slices import BlobReference
@@ -60,6 +68,7 @@ _LISTS_WORDS = (
     "this worker is too old to leave the token layers untrained, so the operator and the other sites can list the "
     "words of its records; upgrade it before it trains"
 )
+_LACKS_REPLAY = "this worker is too old for training.replay, so it makes a chat model forget more; upgrade it"
 _MAX_DEVICE_CHARS = 200
 _MAX_DISCARDED = 1000  # rounds listed in a task
 _MAX_WORD_CHARS = 50  # for short strings such as an activity or a version
@@ -176,6 +185,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
                 *(differing_settings(self._service.engine.state, client.client_id) if profile.preprocessing else ()),
                 *filter(None, [size_warning(manifest, self._service.engine.state)]),
                 *[_LISTS_WORDS] * _would_train_token_layers(request, self._service.config),
+                *[_LACKS_REPLAY] * (manifest.training.replay and is_older(request.software_version, than="0.10.0")),
             ],
         )
 
@@ -364,6 +374,16 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         )
         await self._service.change(ReportGain(request.client_id, gain))
         return pb.ReportGainResponse()
+
+    async def ReportRetention(
+        self, request: pb.ReportRetentionRequest, context: _Context
+    ) -> pb.ReportRetentionResponse:
+        """Record what the global adapter keeps of its base model."""
+        await self._service.known_member(request.client_id, request.enrol_key)
+        counts = request.retention
+        retention = Retention(tuple(counts.base), tuple(counts.kept))
+        await self._service.change(ReportRetention(request.client_id, counts.round, retention))
+        return pb.ReportRetentionResponse()
 
     async def Leave(self, request: pb.LeaveRequest, context: _Context) -> pb.LeaveResponse:
         """Record that a client is leaving. A client that gives a reason may never have joined."""

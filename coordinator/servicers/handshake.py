@@ -19,7 +19,7 @@ from raflora.common.reports.quantities import (
     asked_sums,
     quantities_of,
 )
-from raflora.common.tasks import task_spec
+from raflora.common.tasks import CAUSAL_LM, task_spec
 from raflora.common.text import disclosure
 from raflora.common.version import PROTOCOL, software_version
 from raflora.coordinator.config import CoordinatorConfig
@@ -49,6 +49,8 @@ def handshake_response(
         wants_statistics=has_head and config.adapter.head == "closed-form",
         uses_adapter_muon=uses_adapter_muon(config),
         freezes_token_layers=config.training.freeze_token_layers,
+        uses_replay=config.training.replay,
+        wants_retention=config.model.task == CAUSAL_LM,
         wants_reports=True,
         wants_sums=wanted_sums(config),
         sums_reports=sums_reports(config),
@@ -96,7 +98,8 @@ def sent_by_sites(config: CoordinatorConfig) -> list[str]:
         noised = disclosure.describe_noised_sums(has_head=asked.wants_statistics)
         noised += (one.words(wording) for one in sums if one is not HEAD_STATISTICS)
         how = f"with the noise that the site's budget requires; {disclosure.SUMMED.format(asked.min_organisations)}"
-        rest = disclosure.MASKING, f"{preprocessing} (if the site's policy allows)", disclosure.PROGRESS
+        unnoised = [preprocessing, *[disclosure.RETENTION] * asked.wants_retention]
+        rest = disclosure.MASKING, *(f"{each} (if the site's policy allows)" for each in unnoised), disclosure.PROGRESS
         return [*(f"{words}, {how}" for words in noised), *rest, disclosure.TECHNICAL]
     update = disclosure.describe_update(
         trains_core=asked.trains_core,
@@ -109,6 +112,7 @@ def sent_by_sites(config: CoordinatorConfig) -> list[str]:
         (preprocessing, bool(task_spec(config.model.task).processor)),
         (disclosure.describe_metrics(config.model.task), True),
         (disclosure.GAIN, True),
+        (disclosure.RETENTION, asked.wants_retention),
     )
     return [
         f"in each round, {update}",

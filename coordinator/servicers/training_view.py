@@ -72,6 +72,7 @@ def summary_message(
         site_scores=[_score_message(each, client_id=min(each.sites)) for each in by_site],
         waits_for_lost_site=lost_site_advice(state, status.deadline_seconds) is not None,
         new_test_rounds=_new_test_rounds(state),
+        retention={"round": state.result_round, **asdict(kept)} if (kept := state.result_retention) else None,
     )
 
 

@@ -100,6 +100,7 @@ _OMITTED_DEFAULTS = (
     ',"scores_answers":false',
     ',"scorings":[]',
     ',"replica":null',
+    ',"retention":null',
     ',"change_bounds":[]',
     ',"quantity":""',
     f',"quantity":"{LEAKAGE}"',  # see `_with_quantity`

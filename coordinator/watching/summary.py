@@ -11,6 +11,7 @@ from raflora.common.modes import Protection
 from raflora.common.recipe.rules import has_local_pass
 from raflora.common.reports import leakage
 from raflora.common.reports.protection import unit_in_words
+from raflora.common.reports.retention import GLOBAL_ADAPTER, Retention
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.tasks import task_spec
 from raflora.common.text.disclosure import (
@@ -86,6 +87,7 @@ def summary_of(
     has_head = task_spec(config.model.task).has_head
     quality = quality_of(state, score, has_head=has_head) if score else _without_score(verdict)
     quality = replace(quality, details=(*quality.details, *_gain_sentences(state)))
+    quality = _with_retention(quality, state.result_retention)
     waiting = lost_site_advice(state, deadline_seconds)
     next_step = _after_alarm(tests) or waiting or _before_end(state, score, verdict)
     next_step = next_step or _at_end(state, config, score, verdict)
@@ -97,6 +99,13 @@ def summary_of(
         scoring = ["The final scoring of answers takes extra time."] * state.known_rules.scores_answers
         next_step = replace(next_step, details=(*next_step.details, *sentences, *scoring))
     return Summary(quality=quality, protection=protection, next_step=next_step, score=shown)
+
+
+def _with_retention(quality: Answer, retention: Retention | None) -> Answer:
+    if retention is None:
+        return quality
+    details = (*quality.details, *retention.sentences(GLOBAL_ADAPTER))
+    return replace(quality, details=details, needs_attention=quality.needs_attention or retention.has_clear_loss)
 
 
 def _gain_sentences(state: State) -> Iterator[str]:

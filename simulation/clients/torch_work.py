@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from typing import Any
 
 import numpy as np
@@ -18,7 +19,7 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.common.recipe.partial_training import TimeLimit
-from raflora.common.tasks import task_spec
+from raflora.common.tasks import CAUSAL_LM, task_spec
 from raflora.simulation.clients.local_work import (
     BaseChange,
     EvaluationSet,
@@ -32,6 +33,7 @@ from raflora.simulation.clients.local_work import (
     WorkDiverged,
 )
 from raflora.simulation.data.partition import Indices
+from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.data.prepare import PreparedExperiment
 from raflora.worker.data.loading import Example
 from raflora.worker.trainer.dp.sums import SUM_BATCH, Summed, clipped_sum
@@ -41,7 +43,10 @@ from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, text_
 from raflora.worker.trainer.measuring.head_statistics import collect_statistics
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
+from raflora.worker.trainer.replay.loss import Conversations
+from raflora.worker.trainer.replay.source import ReplaySource
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
+from raflora.worker.trainer.tasks.language.general_chat import general_chat
 from raflora.worker.trainer.tasks.record_scores import linearized
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.time_limit import StopInTime
@@ -65,6 +70,7 @@ class TorchWork:
         self._examples = examples
         self._last = TrainerCache()
         self._has_trained = False
+        self._conversations: dict[tuple[str, bytes], Conversations] = {}  # by client and its examples
         self._original: dict[str, torch.Tensor] = {}  # the original values of weights that a method has changed
 
     @property
@@ -98,10 +104,10 @@ class TorchWork:
             if step in task.checkpoint_steps and step not in checkpoints:
                 checkpoints[step] = read_update(self._model, extra_core_rank=task.extra_core_rank)
 
+        replay = self.conversations_of(task.client) if task.plan.uses_replay and task.privacy is None else None
+        training = _training_of(task, self._last, kept, replay)
         try:
-            update, outcome = train_slice(
-                self._model, own, _training_of(task, self._last, kept), memory_batch=None, report=keep
-            )
+            update, outcome = train_slice(self._model, own, training, memory_batch=None, report=keep)
         except Diverged as error:
             raise WorkDiverged(str(error)) from error
         train_loss = outcome.metrics["train_loss"]
@@ -111,6 +117,18 @@ class TorchWork:
         return LocalUpdate(
             update, train_loss, outcome.metrics, outcome.seconds, tuple(checkpoints.values()), kept.latest
         )
+
+    def conversations_of(self, client: SimulatedClient) -> Conversations | None:
+        """Return a client's conversations for replay, if there are any. A time limit would not be reproducible."""
+        model = self._model
+        key = client.client_id, client.train.tobytes()
+        if key not in self._conversations and model.task.name == CAUSAL_LM:
+            tokenizer = getattr(self._examples.collator, "tokenizer", None)
+            if chat := general_chat(tokenizer, model.folder):
+                examples = _Selection(self._examples.train, client.train.tolist())
+                source = ReplaySource(model, chat, client.client_id, examples, max_seconds=inf)
+                self._conversations[key] = source.write()
+        return self._conversations.get(key)
 
     def collect(self, task: StatisticsTask) -> HeadStatistics:
         """See StatisticsWork."""
@@ -264,7 +282,9 @@ def _freeze_gc() -> None:
     gc.freeze()
 
 
-def _training_of(task: LocalTask, last: TrainerCache, kept: KeptMomentum) -> Callable[..., WorkOutcome]:
+def _training_of(
+    task: LocalTask, last: TrainerCache, kept: KeptMomentum, replay: Conversations | None
+) -> Callable[..., WorkOutcome]:
     if task.privacy is None:
         stop = StopInTime(TimeLimit(0.0, min_steps=task.stops_after)) if task.stops_after else None
         return partial(
@@ -275,6 +295,7 @@ def _training_of(task: LocalTask, last: TrainerCache, kept: KeptMomentum) -> Cal
             stop=stop,
             blocks=task.blocks,
             momentum=kept,
+            replay=replay,
         )
     # The noise is seeded so that a run is reproducible. A real site's noise never is.
     return partial(train_with_dp_sgd, privacy=task.privacy, random_bytes=np.random.default_rng(task.plan.seed).bytes)

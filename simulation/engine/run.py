@@ -204,7 +204,7 @@ def settings_of(
         "rounds": _dump(experiment.rounds, newer={"validates", "passes"}),
         "training": _dump(
             experiment.training,
-            newer={"optimizer", "core_optimizer", "drift_correction", "epoch_parts", "freeze_token_layers"},
+            newer={"optimizer", "core_optimizer", "drift_correction", "epoch_parts", "freeze_token_layers", "replay"},
         ),
         **({"privacy": _dump(experiment.privacy, newer={"shared_noise"})} if experiment.privacy.epsilon else {}),
         **({"home": experiment.home.model_dump(mode="json")} if experiment.home.test else {}),

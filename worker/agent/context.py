@@ -57,6 +57,7 @@ class JoinTerms:
     is_warm: bool = False  # the federation started from a trained adapter
     freezes_token_layers: bool = False  # whatever a task's plan says
     token_layers: frozenset[str] | None = None  # as in Loaded
+    sends_retention: bool = False  # of the global adapter, when training has ended
 
     @property
     def num_public_examples(self) -> int:

@@ -58,11 +58,13 @@ from raflora.worker.agent.final_adapter import deliver_final_adapter
 from raflora.worker.agent.guard import policy, validation
 from raflora.worker.agent.guard.report_offer import (
     SENDS_PREPROCESSING,
+    SENDS_RETENTION,
     is_summing,
     offered_layer,
     offered_reports,
     preprocessing_to_send,
     scores_answers,
+    sends_retention,
     summary_to_send,
     summary_to_sum,
 )
@@ -240,6 +242,7 @@ class Agent:
             handshake.federation,
             batch_size=handshake.batch_size,
             lists_token_layers=handshake.protection is Protection.SECURE,
+            uses_replay=handshake.uses_replay,
         )
         loaded = await self._load_in_trainer(load)
         # Data that changed while it was being read gets no stamp, so no cached result can match it.
@@ -290,7 +293,8 @@ class Agent:
         data = DataSummary(status=CountsStatus.DIFFERENTIAL_PRIVACY.value) if is_private and data is None else data
         used = await asyncio.to_thread(preprocessing_to_send, config, handshake, loaded.preprocessing)
         details = JoinDetails(handshake.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data, used)
-        marks = HEAD_STATISTICS.mark * (layer is not None) + offer.marks
+        has_retention = await asyncio.to_thread(sends_retention, config, handshake)
+        marks = HEAD_STATISTICS.mark * (layer is not None) + offer.marks + SENDS_RETENTION * has_retention
         joined = await notices.send_join(self._context, details, _join_entry(details, marks, counts))
         await self._refuse_unless(lambda: validation.check_join_result(joined))
         await self._refuse_unless(lambda: policy.check_manifest(config.policy, joined.manifest_digest))
@@ -318,6 +322,7 @@ class Agent:
             noised_counts=(counts.train, counts.test) if counts else None,
             sends_moments=INPUT_MOMENTS.name in offer.sent if INPUT_MOMENTS in offer.statuses else None,
             sends_sketch=sends_sketch,
+            sends_retention=has_retention,
             is_warm=bool(handshake.initial_adapter_digest),
             freezes_token_layers=policy.freezes_token_layers(config.policy, handshake),
             token_layers=None if loaded.token_layers is None else frozenset(loaded.token_layers),

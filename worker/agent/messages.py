@@ -95,6 +95,8 @@ class HandshakeResult:
     max_passes: float = field(default=0.0, kw_only=True)  # the most that it makes by itself; 0: not known
     uses_adapter_muon: bool = field(default=False, kw_only=True)  # as in TrainingPlan
     freezes_token_layers: bool = field(default=False, kw_only=True)  # as in TrainingPlan
+    uses_replay: bool = field(default=False, kw_only=True)  # likewise
+    wants_retention: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "initial_adapter_digest", printable(self.initial_adapter_digest))

@@ -1,7 +1,9 @@
 """A site's messages to the coordinator that hold no values of a task. The egress log gets each of them first."""
 
 from collections.abc import Mapping
+from dataclasses import asdict
 
+from raflora.common.reports.retention import Retention
 from raflora.worker.agent.context import WorkerContext, record_egress
 from raflora.worker.agent.messages import JoinDetails, JoinResult, Task
 from raflora.worker.egress import EgressEntry
@@ -26,6 +28,12 @@ async def send_gain(context: WorkerContext, shares: Mapping[str, float], kept: s
     """Report the gain over local-only training. Tries once, as the coordinator may be gone."""
     await record_egress(context, EgressEntry("gain", metrics=shares, words=metric, report={"kept": kept}))
     await context.client.report_gain(shares, kept, metric)
+
+
+async def send_retention(context: WorkerContext, round_number: int, retention: Retention) -> None:
+    """Report what the global adapter keeps. Tries once, like `send_gain`."""
+    await record_egress(context, EgressEntry("retention", round_number, report=asdict(retention)))
+    await context.client.report_retention(round_number, retention)
 
 
 async def send_leave(context: WorkerContext, reason: str = "") -> None:

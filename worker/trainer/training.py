@@ -46,6 +46,7 @@ from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
 from raflora.worker.trainer.optim.step import muon_for_cores
 from raflora.worker.trainer.optim.whitening import InputWhitening
 from raflora.worker.trainer.out_of_memory import largest_divisor
+from raflora.worker.trainer.replay.loss import Conversations, ReplayStep
 from raflora.worker.trainer.tasks.subsets import subset_of
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
@@ -125,6 +126,7 @@ def train(
     blocks: RoundBlocks | None = None,
     checkpoints: Checkpoints | None = None,
     momentum: KeptMomentum | None = None,
+    replay: Conversations | None = None,
 ) -> WorkOutcome:
     """Train the live adapter in place. Raises Diverged.
 
@@ -160,6 +162,7 @@ def train(
     adjusted = adjusted_logits(model, all_examples, class_counts, plan.recipe) if adjusts else nullcontext(0.0)
     with (
         with_callback(trainer, stop) if stop else nullcontext(),
+        with_callback(trainer, ReplayStep(trainer, replay, group)) if replay else nullcontext(),
         frozen_by_plan(model, plan),
         fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules
         kept_loss_scale(trainer, model),

@@ -15,7 +15,8 @@ export function boardPage(glance, participants) {
     "div",
     { id: "board" },
     section("What was trained, and by whom", el("p", {}, training(glance, trainers))),
-    quality && section("How good it is", headline(quality), glance.score && result(glance)),
+    quality && section("How good it is", headline(quality), glance.score && result(glance),
+      glance.retention.length > 0 && el("p", {}, withoutCommands(glance.retention.join(" ")))),
     trainers.length > 0 && section("Each site alone and together", bySite(glance, trainers)),
     protection && section("What protects the data", headline(protection),
       el("ul", {}, ["Records stay at their sites, which send updates of the model and statistics.", ...protection.details.map(withoutCommands)]

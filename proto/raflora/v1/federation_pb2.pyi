@@ -131,7 +131,7 @@ class HandshakeRequest(_message.Message):
     def __init__(self, protocol_min: _Optional[int] = ..., protocol_max: _Optional[int] = ..., software_version: _Optional[str] = ..., client_id: _Optional[str] = ..., has_adapter_muon: bool = ...) -> None: ...
 
 class HandshakeResponse(_message.Message):
-    __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics", "wants_reports", "initial_adapter_digest", "wants_sums", "sums_reports", "epsilon", "plans_rounds", "uses_adapter_muon", "freezes_token_layers", "max_passes")
+    __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics", "wants_reports", "initial_adapter_digest", "wants_sums", "sums_reports", "epsilon", "plans_rounds", "uses_adapter_muon", "freezes_token_layers", "max_passes", "uses_replay", "wants_retention")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
@@ -155,6 +155,8 @@ class HandshakeResponse(_message.Message):
     USES_ADAPTER_MUON_FIELD_NUMBER: _ClassVar[int]
     FREEZES_TOKEN_LAYERS_FIELD_NUMBER: _ClassVar[int]
     MAX_PASSES_FIELD_NUMBER: _ClassVar[int]
+    USES_REPLAY_FIELD_NUMBER: _ClassVar[int]
+    WANTS_RETENTION_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     software_version: str
     federation: str
@@ -178,7 +180,9 @@ class HandshakeResponse(_message.Message):
     uses_adapter_muon: bool
     freezes_token_layers: bool
     max_passes: float
-    def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ..., wants_reports: bool = ..., initial_adapter_digest: _Optional[str] = ..., wants_sums: _Optional[_Iterable[str]] = ..., sums_reports: bool = ..., epsilon: _Optional[float] = ..., plans_rounds: bool = ..., uses_adapter_muon: bool = ..., freezes_token_layers: bool = ..., max_passes: _Optional[float] = ...) -> None: ...
+    uses_replay: bool
+    wants_retention: bool
+    def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ..., wants_reports: bool = ..., initial_adapter_digest: _Optional[str] = ..., wants_sums: _Optional[_Iterable[str]] = ..., sums_reports: bool = ..., epsilon: _Optional[float] = ..., plans_rounds: bool = ..., uses_adapter_muon: bool = ..., freezes_token_layers: bool = ..., max_passes: _Optional[float] = ..., uses_replay: bool = ..., wants_retention: bool = ...) -> None: ...
 
 class RankProfile(_message.Message):
     __slots__ = ("max_rank", "device", "memory_bytes", "num_examples", "examples_per_second", "measured", "evaluates_only", "num_eval_examples", "privacy", "sends_statistics", "min_round_examples", "scores_answers", "batched_examples")
@@ -572,7 +576,7 @@ class BlobReference(_message.Message):
     def __init__(self, digest: _Optional[str] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class TrainingPlan(_message.Message):
-    __slots__ = ("learning_rate", "local_steps", "local_epochs", "batch_size", "weight_decay", "max_grad_norm", "warmup_steps", "seed", "freezes_lora_a", "lora_dropout", "freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "uses_moments", "epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon", "freezes_token_layers", "skips_rounds", "has_step_weights", "balances_sites")
+    __slots__ = ("learning_rate", "local_steps", "local_epochs", "batch_size", "weight_decay", "max_grad_norm", "warmup_steps", "seed", "freezes_lora_a", "lora_dropout", "freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "uses_moments", "epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon", "freezes_token_layers", "skips_rounds", "has_step_weights", "balances_sites", "uses_replay")
     LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
     LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     LOCAL_EPOCHS_FIELD_NUMBER: _ClassVar[int]
@@ -597,6 +601,7 @@ class TrainingPlan(_message.Message):
     SKIPS_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     HAS_STEP_WEIGHTS_FIELD_NUMBER: _ClassVar[int]
     BALANCES_SITES_FIELD_NUMBER: _ClassVar[int]
+    USES_REPLAY_FIELD_NUMBER: _ClassVar[int]
     learning_rate: float
     local_steps: int
     local_epochs: float
@@ -621,7 +626,8 @@ class TrainingPlan(_message.Message):
     skips_rounds: bool
     has_step_weights: bool
     balances_sites: bool
-    def __init__(self, learning_rate: _Optional[float] = ..., local_steps: _Optional[int] = ..., local_epochs: _Optional[float] = ..., batch_size: _Optional[int] = ..., weight_decay: _Optional[float] = ..., max_grad_norm: _Optional[float] = ..., warmup_steps: _Optional[int] = ..., seed: _Optional[int] = ..., freezes_lora_a: bool = ..., lora_dropout: _Optional[float] = ..., freezes_head: bool = ..., muon_step: _Optional[float] = ..., skew_factor: _Optional[float] = ..., corrects_drift: bool = ..., recipe_name: _Optional[str] = ..., uses_moments: bool = ..., epoch_parts: _Optional[int] = ..., part_number: _Optional[int] = ..., omits_step_weights: bool = ..., uses_adapter_muon: bool = ..., freezes_token_layers: bool = ..., skips_rounds: bool = ..., has_step_weights: bool = ..., balances_sites: bool = ...) -> None: ...
+    uses_replay: bool
+    def __init__(self, learning_rate: _Optional[float] = ..., local_steps: _Optional[int] = ..., local_epochs: _Optional[float] = ..., batch_size: _Optional[int] = ..., weight_decay: _Optional[float] = ..., max_grad_norm: _Optional[float] = ..., warmup_steps: _Optional[int] = ..., seed: _Optional[int] = ..., freezes_lora_a: bool = ..., lora_dropout: _Optional[float] = ..., freezes_head: bool = ..., muon_step: _Optional[float] = ..., skew_factor: _Optional[float] = ..., corrects_drift: bool = ..., recipe_name: _Optional[str] = ..., uses_moments: bool = ..., epoch_parts: _Optional[int] = ..., part_number: _Optional[int] = ..., omits_step_weights: bool = ..., uses_adapter_muon: bool = ..., freezes_token_layers: bool = ..., skips_rounds: bool = ..., has_step_weights: bool = ..., balances_sites: bool = ..., uses_replay: bool = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
     __slots__ = ("client_id", "enrol_key", "lease_token", "progress", "session")
@@ -941,6 +947,30 @@ class ReportGainRequest(_message.Message):
     def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., alone: _Optional[float] = ..., together: _Optional[float] = ..., home: _Optional[float] = ..., give_or_take: _Optional[float] = ..., kept: _Optional[str] = ..., metric_name: _Optional[str] = ..., further: _Optional[_Mapping[str, float]] = ...) -> None: ...
 
 class ReportGainResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class Retention(_message.Message):
+    __slots__ = ("round", "base", "kept")
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    BASE_FIELD_NUMBER: _ClassVar[int]
+    KEPT_FIELD_NUMBER: _ClassVar[int]
+    round: int
+    base: _containers.RepeatedScalarFieldContainer[int]
+    kept: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, round: _Optional[int] = ..., base: _Optional[_Iterable[int]] = ..., kept: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class ReportRetentionRequest(_message.Message):
+    __slots__ = ("client_id", "enrol_key", "retention")
+    CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
+    ENROL_KEY_FIELD_NUMBER: _ClassVar[int]
+    RETENTION_FIELD_NUMBER: _ClassVar[int]
+    client_id: str
+    enrol_key: str
+    retention: Retention
+    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., retention: _Optional[_Union[Retention, _Mapping]] = ...) -> None: ...
+
+class ReportRetentionResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 

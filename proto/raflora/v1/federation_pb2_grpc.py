@@ -110,6 +110,11 @@ class FederationServiceStub(object):
                 request_serializer=raflora_dot_v1_dot_federation__pb2.ReportGainRequest.SerializeToString,
                 response_deserializer=raflora_dot_v1_dot_federation__pb2.ReportGainResponse.FromString,
                 _registered_method=True)
+        self.ReportRetention = channel.unary_unary(
+                '/raflora.v1.FederationService/ReportRetention',
+                request_serializer=raflora_dot_v1_dot_federation__pb2.ReportRetentionRequest.SerializeToString,
+                response_deserializer=raflora_dot_v1_dot_federation__pb2.ReportRetentionResponse.FromString,
+                _registered_method=True)
         self.Leave = channel.unary_unary(
                 '/raflora.v1.FederationService/Leave',
                 request_serializer=raflora_dot_v1_dot_federation__pb2.LeaveRequest.SerializeToString,
@@ -228,6 +233,13 @@ class FederationServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportRetention(self, request, context):
+        """Reports what a chat model's global adapter keeps of its base model, if the site policy allows that.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Leave(self, request, context):
         """Leaves the federation. The client may join again later.
         """
@@ -312,6 +324,11 @@ def add_FederationServiceServicer_to_server(servicer, server):
                     servicer.ReportGain,
                     request_deserializer=raflora_dot_v1_dot_federation__pb2.ReportGainRequest.FromString,
                     response_serializer=raflora_dot_v1_dot_federation__pb2.ReportGainResponse.SerializeToString,
+            ),
+            'ReportRetention': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportRetention,
+                    request_deserializer=raflora_dot_v1_dot_federation__pb2.ReportRetentionRequest.FromString,
+                    response_serializer=raflora_dot_v1_dot_federation__pb2.ReportRetentionResponse.SerializeToString,
             ),
             'Leave': grpc.unary_unary_rpc_method_handler(
                     servicer.Leave,
@@ -725,6 +742,33 @@ class FederationService(object):
             '/raflora.v1.FederationService/ReportGain',
             raflora_dot_v1_dot_federation__pb2.ReportGainRequest.SerializeToString,
             raflora_dot_v1_dot_federation__pb2.ReportGainResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportRetention(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raflora.v1.FederationService/ReportRetention',
+            raflora_dot_v1_dot_federation__pb2.ReportRetentionRequest.SerializeToString,
+            raflora_dot_v1_dot_federation__pb2.ReportRetentionResponse.FromString,
             options,
             channel_credentials,
             insecure,

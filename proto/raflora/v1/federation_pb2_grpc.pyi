@@ -72,6 +72,8 @@ class FederationServiceStub:
     """Reports that a task could not be completed, and why."""
     ReportGain: _grpc.UnaryUnaryMultiCallable[_federation_pb2.ReportGainRequest, _federation_pb2.ReportGainResponse]
     """Reports what the site gained over local-only training, if the site policy allows that."""
+    ReportRetention: _grpc.UnaryUnaryMultiCallable[_federation_pb2.ReportRetentionRequest, _federation_pb2.ReportRetentionResponse]
+    """Reports what a chat model's global adapter keeps of its base model, if the site policy allows that."""
     Leave: _grpc.UnaryUnaryMultiCallable[_federation_pb2.LeaveRequest, _federation_pb2.LeaveResponse]
     """Leaves the federation. The client may join again later."""
 
@@ -114,6 +116,8 @@ class FederationServiceAsyncStub(FederationServiceStub):
     """Reports that a task could not be completed, and why."""
     ReportGain: _aio.UnaryUnaryMultiCallable[_federation_pb2.ReportGainRequest, _federation_pb2.ReportGainResponse]  # type: ignore[assignment]
     """Reports what the site gained over local-only training, if the site policy allows that."""
+    ReportRetention: _aio.UnaryUnaryMultiCallable[_federation_pb2.ReportRetentionRequest, _federation_pb2.ReportRetentionResponse]  # type: ignore[assignment]
+    """Reports what a chat model's global adapter keeps of its base model, if the site policy allows that."""
     Leave: _aio.UnaryUnaryMultiCallable[_federation_pb2.LeaveRequest, _federation_pb2.LeaveResponse]  # type: ignore[assignment]
     """Leaves the federation. The client may join again later."""
 
@@ -243,6 +247,14 @@ class FederationServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_federation_pb2.ReportGainResponse, _abc.Awaitable[_federation_pb2.ReportGainResponse]]:
         """Reports what the site gained over local-only training, if the site policy allows that."""
+
+    @_abc_1.abstractmethod
+    def ReportRetention(
+        self,
+        request: _federation_pb2.ReportRetentionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_federation_pb2.ReportRetentionResponse, _abc.Awaitable[_federation_pb2.ReportRetentionResponse]]:
+        """Reports what a chat model's global adapter keeps of its base model, if the site policy allows that."""
 
     @_abc_1.abstractmethod
     def Leave(

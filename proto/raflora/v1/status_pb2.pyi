@@ -201,7 +201,7 @@ class Participation(_message.Message):
     def __init__(self, client_id: _Optional[str] = ..., passes: _Optional[float] = ..., updates: _Optional[int] = ..., partial_updates: _Optional[int] = ..., expected_passes: _Optional[float] = ...) -> None: ...
 
 class Summary(_message.Message):
-    __slots__ = ("quality", "protection", "next_step", "mode", "score", "answer_scores", "site_scores", "new_test_rounds", "waits_for_lost_site")
+    __slots__ = ("quality", "protection", "next_step", "mode", "score", "answer_scores", "site_scores", "new_test_rounds", "waits_for_lost_site", "retention")
     QUALITY_FIELD_NUMBER: _ClassVar[int]
     PROTECTION_FIELD_NUMBER: _ClassVar[int]
     NEXT_STEP_FIELD_NUMBER: _ClassVar[int]
@@ -211,6 +211,7 @@ class Summary(_message.Message):
     SITE_SCORES_FIELD_NUMBER: _ClassVar[int]
     NEW_TEST_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     WAITS_FOR_LOST_SITE_FIELD_NUMBER: _ClassVar[int]
+    RETENTION_FIELD_NUMBER: _ClassVar[int]
     quality: Answer
     protection: Answer
     next_step: Answer
@@ -220,7 +221,8 @@ class Summary(_message.Message):
     site_scores: _containers.RepeatedCompositeFieldContainer[MainScore]
     new_test_rounds: _containers.RepeatedScalarFieldContainer[int]
     waits_for_lost_site: bool
-    def __init__(self, quality: _Optional[_Union[Answer, _Mapping]] = ..., protection: _Optional[_Union[Answer, _Mapping]] = ..., next_step: _Optional[_Union[Answer, _Mapping]] = ..., mode: _Optional[str] = ..., score: _Optional[_Union[MainScore, _Mapping]] = ..., answer_scores: _Optional[_Iterable[_Union[MainScore, _Mapping]]] = ..., site_scores: _Optional[_Iterable[_Union[MainScore, _Mapping]]] = ..., new_test_rounds: _Optional[_Iterable[int]] = ..., waits_for_lost_site: bool = ...) -> None: ...
+    retention: _federation_pb2.Retention
+    def __init__(self, quality: _Optional[_Union[Answer, _Mapping]] = ..., protection: _Optional[_Union[Answer, _Mapping]] = ..., next_step: _Optional[_Union[Answer, _Mapping]] = ..., mode: _Optional[str] = ..., score: _Optional[_Union[MainScore, _Mapping]] = ..., answer_scores: _Optional[_Iterable[_Union[MainScore, _Mapping]]] = ..., site_scores: _Optional[_Iterable[_Union[MainScore, _Mapping]]] = ..., new_test_rounds: _Optional[_Iterable[int]] = ..., waits_for_lost_site: bool = ..., retention: _Optional[_Union[_federation_pb2.Retention, _Mapping]] = ...) -> None: ...
 
 class Answer(_message.Message):
     __slots__ = ("headline", "details", "command", "needs_attention", "more")

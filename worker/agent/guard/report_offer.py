@@ -28,6 +28,7 @@ from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.config import SitePolicy, WorkerConfig
 
 SENDS_PREPROCESSING = "; preprocessing settings"  # marks a join in the egress log, so it must not change
+SENDS_RETENTION = "; offers retention counts"  # likewise
 
 log = structlog.get_logger()
 
@@ -119,6 +120,20 @@ def preprocessing_to_send(
     return (
         replace(used, image_range=()) if is_measured and (not may_describe or is_summing(config, handshake)) else used
     )
+
+
+def offers_retention(config: WorkerConfig, handshake: HandshakeResult) -> bool:
+    """Return whether the settings allow sending the global adapter's retention, and the federation asks for it."""
+    policy = config.policy
+    # A budget turns off `may_send_metrics`, which is about the records.
+    is_usual = policy.may_send_metrics or policy.privacy is not None
+    is_allowed = is_usual if policy.may_send_retention is None else policy.may_send_retention
+    return handshake.wants_retention and is_allowed and not config.trainer.script
+
+
+def sends_retention(config: WorkerConfig, handshake: HandshakeResult) -> bool:
+    """Return whether a join offers the retention. Reads the egress log."""
+    return offers_retention(config, handshake) and not _extends_terms(config, SENDS_RETENTION, "may_send_retention")
 
 
 def limits_of(policy: SitePolicy) -> CountLimits:

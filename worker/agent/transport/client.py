@@ -17,6 +17,7 @@ import grpc
 import grpc.aio
 
 from raflora.common.errors import CorruptTransfer, ProxyFailed, RafloraError, Unavailable
+from raflora.common.reports.retention import Retention
 from raflora.common.transport import byte_planes
 from raflora.common.transport.byte_planes import BadPlanes
 from raflora.common.transport.channel import REASON_KEY, Keepalive, Pem, Tls, client_channel, proxy_for
@@ -346,6 +347,12 @@ class CoordinatorClient:
         request.client_id = self._me["client_id"]
         request.enrol_key = self._me["enrol_key"]
         await self._answer(self._connection.federation.ReportGain(request, timeout=self._rpc_seconds))
+
+    async def report_retention(self, round_number: int, retention: Retention) -> None:
+        """Report what this round's global adapter keeps of its base model."""
+        counts = pb.Retention(round=round_number, base=retention.base, kept=retention.kept)
+        request = pb.ReportRetentionRequest(**self._me, retention=counts)
+        await self._answer(self._connection.federation.ReportRetention(request, timeout=self._rpc_seconds))
 
     async def leave(self, timeout_seconds: float, reason: str = "") -> None:
         """Leave the federation, or report why this site is not joining."""

@@ -71,6 +71,8 @@ def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
         max_passes=answer.max_passes,
         uses_adapter_muon=answer.uses_adapter_muon,
         freezes_token_layers=answer.freezes_token_layers,
+        uses_replay=answer.uses_replay,
+        wants_retention=answer.wants_retention,
     )
 
 

@@ -431,6 +431,8 @@ class Site:
         self._adapter = adapter = adapt(self._given, request.order)
         if folder is not None:
             warn_if_modified(adapter, folder)
+        if request.uses_replay:
+            log.warning("training.replay does not apply to a custom script, so a chat model may forget more")
         lists_token_layers = request.lists_token_layers and request.order.task != CUSTOM
         return Loaded(
             base_model_digest=digest,

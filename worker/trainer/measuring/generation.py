@@ -147,7 +147,7 @@ def generate_answers(
     outputs = [Answer("")] * len(prompts)
     were_cut = [False] * len(prompts)
     batches = _batches([len(prompt) for prompt in prompts], batch)
-    with evaluation_mode(model.live), _default_generation_config(model.base):
+    with evaluation_mode(model.live), default_generation_config(model.base):
         for done, numbers in enumerate(batches):
             ids, mask = _padded([prompts[n][-room:] for n in numbers], pad_id, model.device, on_left=True)
             criteria = StoppingCriteriaList([_TokenCallback(partial(report, done, len(batches), 0.0))])
@@ -272,7 +272,7 @@ def _streaming(on_tokens: Callable[[Tokens], None], ends: Sequence[int]) -> _Tok
 
 
 @contextmanager
-def _default_generation_config(base: Any) -> Iterator[None]:
+def default_generation_config(base: Any) -> Iterator[None]:
     """Temporarily ignore the checkpoint's generation settings, such as penalties and sampling."""
     original = base.generation_config
     base.generation_config = GenerationConfig()  # type: ignore[no-untyped-call]

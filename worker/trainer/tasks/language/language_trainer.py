@@ -129,7 +129,7 @@ class LanguageTrainer(SFTTrainer):
         if self._needs_fused_head(inputs["labels"]):
             found = fused_loss(model, inputs, return_outputs, num_items_in_batch)
         else:
-            with _head_on_targets(self._base, inputs["labels"]) as labels:
+            with head_on_targets(self._base, inputs["labels"]) as labels:
                 found = model_loss(model, {**inputs, "labels": labels}, return_outputs, num_items_in_batch)
         if self.extra_loss is None:
             return found
@@ -166,7 +166,7 @@ class LanguageTrainer(SFTTrainer):
         self, model: Any, inputs: Mapping[str, Any]
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """Return each next token's log-probability, top-1 flag and target flag. All are zero for non-target tokens."""
-        with _head_on_targets(self._base, inputs["labels"]) as labels:
+        with head_on_targets(self._base, inputs["labels"]) as labels:
             logits = model(**{name: inputs[name] for name in inputs if name != "labels"}).logits[0, :-1].float()
         next_ones = labels[0, 1:]
         loss_mask = inputs["labels"][:, 1:].ne(IGNORE_INDEX)
@@ -243,7 +243,7 @@ def text_log_probs(model: Any, base: Any, inputs: Mapping[str, Any]) -> torch.Te
         with fused_head(base, outputs=("log_probs",)):
             log_probs: torch.Tensor = model(**inputs, fused_lm_head=True).log_probs
         return log_probs.float().sum(dim=1)
-    with _head_on_targets(base, labels) as targets:
+    with head_on_targets(base, labels) as targets:
         logits = model(**{name: inputs[name] for name in inputs if name != "labels"}).logits.squeeze(0).float()
     # The ignored label moves to the unused state, because slicing the logits would copy their gradient.
     losses = functional.cross_entropy(logits, targets[0].roll(-1), reduction="none")[:-1]
@@ -252,7 +252,7 @@ def text_log_probs(model: Any, base: Any, inputs: Mapping[str, Any]) -> torch.Te
 
 
 @contextmanager
-def _head_on_targets(base: Any, labels: torch.Tensor) -> Iterator[torch.Tensor]:
+def head_on_targets(base: Any, labels: torch.Tensor) -> Iterator[torch.Tensor]:
     """Temporarily feed the head a single row of only the states that precede a target token, and yield its labels.
 
     A causal loss compares each position with the next label. The labels therefore start with an ignored label, and the

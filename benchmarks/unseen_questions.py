@@ -1,0 +1,48 @@
+"""Model-written general questions for forgetting.py. No constant is chosen on them, and the product never sees them."""
+
+from raflora.common.reports.retention import KNOWLEDGE
+from raflora.worker.scoring.general_questions import GeneralQuestion
+
+_FACTS = {
+    "Name the capital of Germany.": "berlin",
+    "Which city is the capital of Spain?": "madrid",
+    "Do you know the capital of Russia?": "moscow",
+    "Where is the Great Wall?": "china",
+    "Where can I see the Statue of Liberty?": "new york",
+    "Where is the Taj Mahal?": "india|agra",
+    "Which country has the pyramids of Giza?": "egypt",
+    "What is the largest hot desert?": "sahara",
+    "What language do people speak in Mexico?": "spanish",
+    "What currency does Japan use?": "yen",
+    "Who is the author of Harry Potter?": "rowling",
+    "Who wrote Pride and Prejudice?": "austen",
+    "Who invented the telephone?": "bell",
+    "Who discovered penicillin?": "fleming",
+    "Who founded Microsoft?": "gates",
+    "Who proposed natural selection?": "darwin",
+    "Who painted The Starry Night?": "gogh",
+    "Who is the king of the Greek gods?": "zeus",
+    "When did Columbus reach America?": "1492",
+    "When did the Titanic sink?": "1912",
+    "What does the Earth orbit?": "sun",
+    "Which planet is closest to the Sun?": "mercury",
+    "What is our galaxy called?": "milky way",
+    "Which gas do we need to breathe?": "oxygen",
+    "At what temperature does water boil?": "100|212",
+    "What is ice made of?": "water",
+    "What is the fastest land animal?": "cheetah",
+    "What is the biggest animal in the sea?": "whale",
+    "What do pandas eat?": "bamboo",
+    "What is cheese made from?": "milk",
+    "What is the main ingredient of guacamole?": "avocados?",
+    "What color is grass?": "green",
+    "How many months are in a year?": "12|twelve",
+    "How many minutes are in an hour?": "60|sixty",
+    "How many legs does a dog have?": "4|four",
+    "What is the square root of 16?": "4|four",
+    "Which sport did Michael Jordan play?": "basketball",
+    "What does HTML stand for?": "markup language",
+    "How do I print text in Python?": "function",
+    "How do I make tea?": "water|leaves",
+}
+UNSEEN = tuple(GeneralQuestion(KNOWLEDGE, text, rf"\b({words})\b") for text, words in _FACTS.items())

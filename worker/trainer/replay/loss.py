@@ -1,0 +1,78 @@
+"""The term that replay adds to each step's loss:
+
+    weight * weighted mean over the answers' tokens of KL(base model || adapted model)
+
+It is zero for the base model, so it teaches nothing new. It only adds a gradient, and is in no reported loss or count.
+"""
+
+from dataclasses import dataclass
+from random import Random
+from typing import Any
+
+import torch
+from transformers import TrainerCallback, TrainerState, TrainingArguments
+
+from raflora.worker.trainer.distributed.group import Group
+from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX, head_on_targets
+
+_WEIGHT = 1.5  # more keeps more, and slows the learning of a site's own answers
+_PER_STEP = 2
+
+
+@dataclass(frozen=True)
+class Conversations:
+    """The base model's conversations, with its most likely tokens at each position that it wrote."""
+
+    tokens: torch.Tensor  # [conversations, beginning + written]
+    top_tokens: torch.Tensor  # [conversations, written, top]
+    probabilities: torch.Tensor  # of `top_tokens`
+    is_answer: torch.Tensor  # [conversations, written]
+
+    def __len__(self) -> int:
+        return len(self.tokens)
+
+    def __getitem__(self, rows: list[int]) -> "Conversations":
+        return Conversations(**{name: values[rows] for name, values in vars(self).items()})
+
+
+class ReplayStep(TrainerCallback):
+    """Begins each optimizer step with the gradient of the replay term."""
+
+    def __init__(self, trainer: Any, conversations: Conversations, group: Group) -> None:
+        self._trainer = trainer
+        self._conversations = conversations
+        self._group = group
+
+    def on_step_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:
+        """Add the gradient. The step's number selects the conversations, so a resumed training gets the same."""
+        trainer = self._trainer
+        count = len(self._conversations)
+        order = Random(args.seed).sample(range(count), count)  # noqa: S311
+        rows = [order[(_PER_STEP * state.global_step + place) % count] for place in range(_PER_STEP)]
+        trainer.model.train()
+        with trainer.accelerator.autocast():
+            loss = divergence(trainer.model, self._conversations[rows], args.device)
+        trainer.accelerator.backward(_WEIGHT * loss / self._group.size)  # the processes' gradients are added up
+
+
+def divergence(live: Any, conversations: Conversations, device: torch.device) -> torch.Tensor:
+    """Return the mean KL divergence from the base model. All tokens but its most likely ones count as one."""
+    is_answer = conversations.is_answer
+    labels = torch.full_like(conversations.tokens, IGNORE_INDEX)
+    labels[:, -is_answer.shape[1] :][is_answer] = 0
+    with head_on_targets(live.get_base_model(), labels.to(device)):
+        logits = live(input_ids=conversations.tokens.to(device), use_cache=False).logits[0, :-1].float()
+    top_tokens = conversations.top_tokens[is_answer].to(device)
+    others = logits.scatter(1, top_tokens, torch.finfo(logits.dtype).min).logsumexp(dim=1, keepdim=True)
+    adapted = torch.cat([logits.gather(1, top_tokens), others], dim=1).log_softmax(dim=1)
+    top = conversations.probabilities[is_answer].to(device)
+    base = torch.cat([top, (1 - top.sum(dim=1, keepdim=True)).clamp(min=0)], dim=1)
+    divergences = torch.nn.functional.kl_div(adapted, base, reduction="none").sum(dim=1)
+    return (divergences * _token_weights(is_answer).to(device)).sum()
+
+
+def _token_weights(is_answer: torch.Tensor) -> torch.Tensor:
+    """Weight an answer's n-th token by 1 / n. The first ones decide whether it turns into one of the site's answers."""
+    counted = is_answer.cumsum(dim=1)
+    weights = 1 / (counted - (counted * ~is_answer).cummax(dim=1).values)[is_answer]
+    return weights / weights.sum()
