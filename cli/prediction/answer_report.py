@@ -17,9 +17,8 @@ from raflora.common.reports.answer_scores import (
 from raflora.common.reports.report import Estimate, beats_baseline, wilson
 from raflora.worker.prediction.tally import AnswerTally
 from raflora.worker.scoring.answer_kinds import AnswerKind, kind_of
-from raflora.worker.scoring.baseline import baseline_total
 from raflora.worker.scoring.grading import matches
-from raflora.worker.scoring.totals import exact_totals
+from raflora.worker.scoring.totals import constant_total, exact_totals
 from raflora.worker.trainer_protocol import LAST_NUMBER
 
 _WHOLLY_RIGHT = "wholly_right"  # in this report, EXACT_MATCH follows `--match`
@@ -47,13 +46,18 @@ def answer_report(tally: AnswerTally) -> tuple[dict[str, Any], list[str], str]:
         "match": tally.match,
     }
     is_better = beats_baseline(headline.after.low or 0.0, headline.baseline or 0.0)
-    return report, [_sentence(each, tally.match) for each in scores], "" if is_better else _NO_BETTER
+    sentences = [_sentence(each, tally.match) for each in scores]
+    if num_earlier := sum(len(record.earlier) for record in tally.records):
+        sentences.append(
+            f"The scores include {counted(num_earlier, 'earlier answer')}. A conversation counts once, with the mean "
+            "of its answers, and the output has only its last."
+        )
+    return report, sentences, "" if is_better else _NO_BETTER
 
 
 def _by_match(tally: AnswerTally) -> AnswerScore:
     count = tally.num_answers
-    answers = [each.after for each in tally.records if each.after is not None]
-    total = baseline_total(partial(matches, tally.match), (), [each.accepted for each in tally.records], answers)
+    total = constant_total(partial(matches, tally.match), (), tally.records)
     return AnswerScore(EXACT_MATCH, count, Estimate(0.0), wilson(tally.num_right, count), total / count)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 from raflora.worker.config import DataConfig
 from raflora.worker.data.site.record_keys import KeyedRow
 from raflora.worker.data.site.splitting import SiteSplit
-from raflora.worker.readers.rows import DataError, is_null
+from raflora.worker.readers.rows import DataError, Row, is_null
 
 MAX_REFERENCES = 1000
 # `KeyedRow.given` has the content of media, wherever its files are.
@@ -31,13 +31,20 @@ def references_of(split: SiteSplit, preparation: Any, config: DataConfig) -> Ref
     """Return the references of a split from which the opt-outs are removed."""
     answers = []
     if hasattr(preparation, "response"):
-        for record in Random(0).sample(split.train, min(MAX_REFERENCES, len(split.train))):  # noqa: S311
+        random = Random(0)  # noqa: S311
+        for record in random.sample(split.train, min(MAX_REFERENCES, len(split.train))):
             with suppress(DataError):  # plain text has no answer
-                answers.append(preparation.response(record.row))
+                earlier = random.choice([None, *earlier_answers_in(record.row, preparation)])
+                answers.append(earlier.reference if earlier else preparation.response(record.row))
     columns = {key: name for key, name in config if key.endswith("_column") and key not in _NOT_HASHED}
     digests = [_digest_of(record, columns) for record in split.test]
     unordered, ordered = (sha256(b"".join(each)).hexdigest() for each in (sorted(digests), digests))
     return References(tuple(answers), unordered, ordered)
+
+
+def earlier_answers_in(row: Row, preparation: Any) -> Sequence[Any]:
+    """Return each EarlierAnswer of a record. Only the preparation of conversations has any. Raises DataError."""
+    return preparation.earlier_answers(row) if hasattr(preparation, "earlier_answers") else ()
 
 
 def _digest_of(record: KeyedRow, columns: Mapping[str, str]) -> bytes:

@@ -28,7 +28,9 @@ from raflora.worker.trainer.measuring.generation import (
     PromptedAnswer,
     generate_answers,
 )
+from raflora.worker.trainer.tasks.language.earlier_answers import EarlierAnswer, earlier_answers
 from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
+from raflora.worker.trainer.tasks.language.replies import Answer
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.task import longest_input
@@ -64,6 +66,11 @@ class AnswerRecords:
     def prompt(self, row: Row) -> Sequence[int]:
         """Return the tokens before the answer. Raises DataError."""
         return self.tokens.of_prompt(self._record(row)[0], row.where)
+
+    def earlier_answers(self, row: Row) -> list[EarlierAnswer]:
+        """Return the other answers of a conversation that has a reference. Raises DataError."""
+        record, is_answered = self._record(row)
+        return earlier_answers(self.tokens, record, row.where) if is_answered else []
 
     def question(self, text: str) -> str:
         """Return what a person typed as the text of a user's turn."""
@@ -135,17 +142,33 @@ class AnswerWriter:
         """See TaskModel."""
         prompts = [self._records.prompt(row) for row in rows]
         known = [text for row in rows if tally is not None and (text := self._records.reference(row))]
-        answers = generate_answers(
+        answers = self._generate(prompts, known, batch_size)
+        if tally is not None:
+            self._score(rows, answers, batch_size, tally)
+        return [Prediction(text=answer.text, reasoning=answer.reasoning) for answer in answers]
+
+    def _score(self, rows: Sequence[Row], last: Sequence[Answer], batch_size: int, tally: AnswerTally) -> None:
+        """Add the records that have a reference, for which the model also writes their earlier answers."""
+        by_row = [self._records.earlier_answers(row) for row in rows]
+        asked = [each for own in by_row for each in own]
+        written = iter(self._generate([each.prompt for each in asked], [each.reference for each in asked], batch_size))
+        for row, answer, own in zip(rows, last, by_row, strict=True):
+            earlier = tuple(AnsweredRecord((each.reference,), _whole_text(next(written))) for each in own)
+            if (wanted := self._records.reference(row)) is not None:
+                accepted = (wanted, *other_answers(row, self._records.config))
+                tally.add(AnsweredRecord(accepted, _whole_text(answer), earlier=earlier))
+
+    def _generate(self, prompts: Sequence[Sequence[int]], references: Sequence[str], batch_size: int) -> list[Answer]:
+        return generate_answers(
             self._model,
             prompts,
             writer=self._options,
             batch=batch_size,
             report=lambda *_: None,
-            references=known,
+            references=references,
             cuts=self.cuts,
         )
-        for row, answer in zip(rows, answers, strict=True):
-            if tally is not None and (wanted := self._records.reference(row)) is not None:
-                accepted = (wanted, *other_answers(row, self._records.config))
-                tally.add(AnsweredRecord(accepted, None if answer.is_cut else answer.text))
-        return [Prediction(text=answer.text, reasoning=answer.reasoning) for answer in answers]
+
+
+def _whole_text(answer: Answer) -> str | None:
+    return None if answer.is_cut else answer.text

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -109,11 +110,11 @@ class AnswerTally:
 
     match: str  # one of trainer_protocol.MATCHES
     num_answers: int = 0
-    num_right: int = 0
+    num_right: float = 0
     records: list[AnsweredRecord] = field(default_factory=list)  # metric and baseline depend on all of them
 
     def add(self, record: AnsweredRecord) -> None:
         """Add an answer that has a reference."""
         self.records.append(record)
         self.num_answers += 1
-        self.num_right += record.after is not None and matches(self.match, record.accepted, record.after)
+        self.num_right += record.mean_score(partial(matches, self.match))

@@ -1,8 +1,9 @@
 """The trivial baseline of a score: what a model gets that gives the same answer to every question."""
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
+from itertools import zip_longest
 from random import Random
 from typing import TypeAlias
 
@@ -19,16 +20,22 @@ _COMPARED = 200  # different references, on which each candidate is tried
 
 
 def baseline_total(
-    measure: Measure, references: Sequence[str], tests: Sequence[Accepted], answers: Sequence[str] = ()
+    measure: Measure,
+    references: Sequence[str],
+    tests: Sequence[Accepted],
+    answers: Sequence[str] = (),
+    *,
+    weights: Sequence[float] = (),
 ) -> float:
     """Return the summed test scores of the best constant answer to the training `references`.
 
     Without any, the test references stand in. If most of the model's `answers` are one text, that text is tried too, so
-    that a constant model never beats its baseline.
+    that a constant model never beats its baseline. Without `weights`, each test counts once.
     """
     constants = [best_constant(measure, references or [accepted[0] for accepted in tests])]
     constants += [group[0] for group in _groups(answers)[:1] if 2 * len(group) > len(answers)]
-    return max(sum(measure(accepted, constant) for accepted in tests) for constant in constants)
+    weighted = list(zip_longest(tests, weights))
+    return max(sum((weight or 1) * measure(accepted, text) for accepted, weight in weighted) for text in constants)
 
 
 def baseline_metrics(
@@ -49,10 +56,13 @@ def best_constant(measure: Measure, references: Sequence[str]) -> str:
     return max((group[0] for group in groups[:_CANDIDATES]), key=total, default="")
 
 
-def largest_agreement(tests: Sequence[Accepted]) -> int:
-    """Return the largest number of records that accept the same answer. One record changes it by at most 1."""
-    counts = Counter(form for accepted in tests for form in set(map(_own_form, accepted)))
-    return max(counts.values(), default=0)
+def largest_agreement(tests: Sequence[Accepted], weights: Sequence[float] = ()) -> float:
+    """Return the largest weight of tests that accept the same answer. One test changes it by at most its weight."""
+    totals = defaultdict[Hashable, float](float)
+    for accepted, weight in zip_longest(tests, weights):
+        for form in set(map(_own_form, accepted)):
+            totals[form] += weight or 1
+    return max(totals.values(), default=0)
 
 
 def _groups(texts: Sequence[str]) -> list[list[str]]:

@@ -59,6 +59,8 @@ def matches(match: str, accepted: Accepted, answer: str) -> bool:
     """Compare as `evaluation.match` says. The last number of code or structured data is no result."""
     if match == LAST_NUMBER and not may_end_with_result(accepted[0]):
         return bool(score(EXACT_MATCH, accepted, answer))
+    if all(normalize_answer(match, each) is None for each in accepted):  # such as a question before the result
+        return bool(score(EXACT_MATCH, accepted, answer))
     given = normalize_answer(match, answer)
     return given is not None and any(normalize_answer(match, reference) == given for reference in accepted)
 

@@ -1,11 +1,17 @@
-"""The sums of a site's answer scores with their baselines: the exact ones, and those that will get noise."""
+"""The sums of a site's answer scores with their baselines: the exact ones, and those that will get noise.
+
+A record with several answers counts once, with their mean score. So its length adds nothing to its weight or to the
+sensitivity of a sum.
+"""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
+from itertools import islice
+from statistics import fmean
 
 from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, Grade, GradedRecord, vector_of
-from raflora.worker.scoring.baseline import baseline_total, largest_agreement
+from raflora.worker.scoring.baseline import Measure, baseline_total, largest_agreement
 from raflora.worker.scoring.grading import Accepted, grade, has_fields, score, site_metric
 
 
@@ -16,6 +22,34 @@ class AnsweredRecord:
     accepted: Accepted
     after: str | None
     before: str | None = None  # of the model with which training started
+    earlier: tuple["AnsweredRecord", ...] = ()  # a conversation's other trained answers
+
+    @property
+    def answers(self) -> tuple["AnsweredRecord", ...]:
+        """Each of the record's answers."""
+        return (*self.earlier, self)
+
+    def mean_score(self, measure: Measure) -> float:
+        """Return the mean score of the trained model's answers."""
+        return fmean(0.0 if each.after is None else measure(each.accepted, each.after) for each in self.answers)
+
+
+def as_records(answers: Sequence[AnsweredRecord], counts: Sequence[int]) -> list[AnsweredRecord]:
+    """Join consecutive answers into records that have these numbers of them."""
+    remaining = iter(answers)
+    return [_joined(list(islice(remaining, count))) for count in counts]
+
+
+def metric_for(records: Sequence[AnsweredRecord], references: Sequence[str], wanted: str) -> str:
+    """Return the metric that suits these records and the training `references`."""
+    return site_metric([*references, *(each.accepted[0] for record in records for each in record.answers)], wanted)
+
+
+def constant_total(measure: Measure, references: Sequence[str], records: Sequence[AnsweredRecord]) -> float:
+    """Return the records' summed scores if all their answers were the best constant one."""
+    tests, weights = _weighted(records)
+    written = [each.after for record in records for each in record.answers if each.after is not None]
+    return baseline_total(measure, references, tests, written, weights=weights)
 
 
 def exact_totals(
@@ -25,13 +59,11 @@ def exact_totals(
 
     The figures of JSON references need `min_records` of them, or they would be those of single records.
     """
-    tests = [each.accepted for each in records]
-    forms = list(filter(has_fields, tests))
+    forms = [_joined(own) for record in records if (own := _with_fields(record))]
     counts_fields = len(forms) >= min_records
-    covered = {EXACT_MATCH: tests, ROUGE_L: tests} | ({FIELD_F1: forms} if counts_fields else {})
-    answers = [each.after for each in records if each.after is not None]
-    baselines = {name: baseline_total(partial(score, name), references, own, answers) for name, own in covered.items()}
-    metric = site_metric([*references, *(accepted[0] for accepted in tests)], wanted)
+    covered = {EXACT_MATCH: records, ROUGE_L: records} | ({FIELD_F1: forms} if counts_fields else {})
+    baselines = {name: constant_total(partial(score, name), references, own) for name, own in covered.items()}
+    metric = metric_for(records, references, wanted)
     return vector_of([_graded(each, metric, counts_fields=counts_fields) for each in records], baselines)
 
 
@@ -41,13 +73,42 @@ def bounded_totals(records: Sequence[AnsweredRecord], *, wanted: str = "") -> tu
     One record could change a site's metric or constant answer, and with it all scores. So each record votes for a
     metric, and the baseline of word overlap gives each question the model's answer to the question before it.
     """
-    mismatched = (score(ROUGE_L, each.accepted, records[place - 1].after or "") for place, each in enumerate(records))
-    baselines = {EXACT_MATCH: largest_agreement([each.accepted for each in records]), ROUGE_L: sum(mismatched)}
-    graded = [_graded(each, site_metric(each.accepted[:1], wanted), counts_fields=False) for each in records]
+    mismatched = (
+        fmean(score(ROUGE_L, each.accepted, records[place - 1].after or "") for each in record.answers)
+        for place, record in enumerate(records)
+    )
+    baselines = {EXACT_MATCH: largest_agreement(*_weighted(records)), ROUGE_L: sum(mismatched)}
+    graded = [_graded(each, metric_for([each], (), wanted), counts_fields=False) for each in records]
     return vector_of(graded, baselines, with_squares=False)
 
 
+def _joined(answers: Sequence[AnsweredRecord]) -> AnsweredRecord:
+    return replace(answers[-1], earlier=tuple(answers[:-1]))
+
+
+def _weighted(records: Sequence[AnsweredRecord]) -> tuple[list[Accepted], list[float]]:
+    """Return the references of all answers, and each answer's share of its record."""
+    tests = [each.accepted for record in records for each in record.answers]
+    return tests, [1 / len(record.answers) for record in records for _ in record.answers]
+
+
+def _with_fields(record: AnsweredRecord) -> list[AnsweredRecord]:
+    return [each for each in record.answers if has_fields(each.accepted)]
+
+
 def _graded(record: AnsweredRecord, metric: str, *, counts_fields: bool) -> GradedRecord:
-    answers = (record.before, record.after)
-    before, after = (Grade() if text is None else grade(record.accepted, answer=text) for text in answers)
-    return GradedRecord(before, after, metric, has_fields=counts_fields and has_fields(record.accepted))
+    before = _mean_grade([(each.accepted, each.before) for each in record.answers])
+    after = _mean_grade([(each.accepted, each.after) for each in record.answers])
+    return GradedRecord(before, after, metric, has_fields=counts_fields and bool(_with_fields(record)))
+
+
+def _mean_grade(answers: Sequence[tuple[Accepted, str | None]]) -> Grade:
+    grades = [Grade() if text is None else grade(accepted, answer=text) for accepted, text in answers]
+    forms = [each for each, (accepted, _) in zip(grades, answers, strict=True) if has_fields(accepted)] or grades
+    return Grade(
+        exact_match=fmean(each.exact_match for each in grades),
+        rouge_l=fmean(each.rouge_l for each in grades),
+        field_f1=fmean(each.field_f1 for each in forms),
+        valid_json=fmean(each.valid_json for each in forms),
+        stopped_answers=fmean(each.stopped_answers for each in grades),
+    )

@@ -660,7 +660,7 @@ class _Trainer:
             self._load_slice(locate_reference(config.state_dir))
         with nullcontext() if request.is_warm else adapters_off(model.live, with_saved=True):
             before, _ = answer_all()
-        return Evaluated(len(after), sums={ANSWER_SCORES: sample.total(before=before, after=after)})
+        return Evaluated(sample.num_records, sums={ANSWER_SCORES: sample.total(before=before, after=after)})
 
     def _load_slice(self, request: Evaluate) -> _Session:
         """Load the adapter from the request's file into the model."""

@@ -11,9 +11,10 @@ from random import Random, SystemRandom
 import structlog
 
 from raflora.worker.data.records.accepted_answers import other_answers
+from raflora.worker.data.references import earlier_answers_in
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.scoring.grading import Accepted
-from raflora.worker.scoring.totals import AnsweredRecord, bounded_totals, exact_totals
+from raflora.worker.scoring.totals import AnsweredRecord, as_records, bounded_totals, exact_totals
 from raflora.worker.trainer.measuring.evaluation import SupportsAnswers, TestData, WrongMethod
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, LanguageModel, generate
 from raflora.worker.trainer.tasks.task import longest_input
@@ -27,7 +28,7 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class Question:
-    """A test record, ready to be answered."""
+    """The prompt of one trained answer in a test record."""
 
     prompt: Sequence[int]
     accepted: Accepted
@@ -45,15 +46,19 @@ class Questionnaire:
         self._model = model
         self._tests = tests
         self._answering = tests.preparation
-        self.questions = list[Question]()
+        self._max_new_tokens = max_new_tokens
+        by_record = []
         for row in rows:
             with suppress(DataError):
-                self.questions.append(self._question(row, max_new_tokens))
-        if num_plain := len(rows) - len(self.questions):
+                by_record.append(self._questions_in(row))
+        self.questions = [question for own in by_record for question in own]
+        self._counts = list(map(len, by_record))
+        self.num_records = len(by_record)
+        if num_plain := len(rows) - self.num_records:
             log.info("test records without an answer are not scored", records=num_plain, of=len(rows))
-        if num_long := sum(not each.has_room for each in self.questions):
+        if num_long := sum(not all(each.has_room for each in own) for own in by_record):
             why = "they count as wrong; raise data.max_length, policy.max_new_tokens or evaluation.max_new_tokens"
-            log.warning("test records too long to answer", records=num_long, of=len(self.questions), why=why)
+            log.warning("test records too long to answer", records=num_long, of=self.num_records, why=why)
 
     def answers(self, batch: int, report: Report) -> list[str | None]:
         """Let the model answer as it is now. None stands for an answer that was cut or has no room."""
@@ -69,17 +74,30 @@ class Questionnaire:
                 answers[number] = None if is_cut else text
         return answers
 
-    def _question(self, row: Row, max_new_tokens: int) -> Question:
+    def records(self, after: Sequence[str | None], before: Sequence[str | None] = ()) -> list[AnsweredRecord]:
+        """Return the records with these results of `answers`."""
+        answers = zip(self.questions, after, before or [None] * len(after), strict=True)
+        return as_records([AnsweredRecord(each.accepted, last, first) for each, last, first in answers], self._counts)
+
+    def _questions_in(self, row: Row) -> list[Question]:
         tests = self._tests
+        earlier = earlier_answers_in(row, tests.preparation)
+        questions = [self._question(each.prompt, (each.reference,), each.length) for each in earlier]
         prompt = self._answering.prompt(row)
         accepted = (self._answering.response(row), *other_answers(row, tests.config))
-        if len(prompt) >= min(tests.config.max_length, longest := longest_input(self._model.base)):
-            return Question(prompt, accepted, 0, has_room=False)
         # The example also has any reasoning and markup, but may be truncated.
-        trained = len(tests.preparation.example(row)["input_ids"]) - len(prompt)
+        trained = len(tests.preparation.example(row)["input_ids"]) - len(prompt) if self._fits(prompt) else 0
         length = max(trained, *(len(self._answering.answer(row, text)) + 1 for text in accepted))
+        return [*questions, self._question(prompt, accepted, length)]
+
+    def _fits(self, prompt: Sequence[int]) -> bool:
+        return len(prompt) < min(self._tests.config.max_length, longest_input(self._model.base))
+
+    def _question(self, prompt: Sequence[int], accepted: Accepted, length: int) -> Question:
+        if not self._fits(prompt):
+            return Question(prompt, accepted, 0, has_room=False)
         wanted = max(_FEWEST_NEW_TOKENS, 1 << (2 * length - 1).bit_length())  # few different limits give full batches
-        limit = min(wanted, max_new_tokens, longest - len(prompt))
+        limit = min(wanted, self._max_new_tokens, longest_input(self._model.base) - len(prompt))
         return Question(prompt, accepted, limit, has_room=length <= limit)
 
 
@@ -94,8 +112,7 @@ class AnswerSample(Questionnaire):
 
     def total(self, *, before: Sequence[str | None], after: Sequence[str | None]) -> tuple[float, ...]:
         """Return the summed scores of these answers."""
-        answers = zip(self.questions, before, after, strict=True)
-        records = [AnsweredRecord(question.accepted, after=last, before=first) for question, first, last in answers]
+        records = self.records(after, before)
         wanted = self._request.given.plan.answer_metric
         if self._request.is_noised:
             return bounded_totals(records, wanted=wanted)

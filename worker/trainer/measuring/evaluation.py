@@ -21,15 +21,17 @@ from raflora.common.reports.counts import ClassCounts, CountLimits, encode_count
 from raflora.common.reports.quantities import CALIBRATION, LOSS_SPREAD, QUANTITIES
 from raflora.common.reports.sums import Sums
 from raflora.common.tasks import task_spec
-from raflora.common.telemetry.metric_names import FREE_TEXTS, WHOLE_ANSWERS
+from raflora.common.telemetry.metric_names import BASELINES, FREE_TEXTS, WHOLE_ANSWERS
 from raflora.worker.config import DataConfig
 from raflora.worker.data.data_warnings import warn_truncated
 from raflora.worker.data.loading import Example, LocalData
 from raflora.worker.data.records.accepted_answers import other_answers
 from raflora.worker.data.records.answers import choices_of, normalize_answer
+from raflora.worker.data.references import earlier_answers_in
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.scoring.baseline import SEQ2SEQ_MEASURES, Measure, baseline_metrics
 from raflora.worker.scoring.grading import Accepted, closest, matches, site_metric
+from raflora.worker.scoring.totals import AnsweredRecord, as_records, constant_total
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import share_of
 from raflora.worker.trainer.measuring.example_values import EXAMPLE_VALUES
@@ -65,7 +67,7 @@ _BATCH = 16  # texts per batch if the site sets no batch_size
 _DIGITS = 6  # decimal places of a per-example score
 
 Item = TypeVar("Item")
-_Answers = tuple[dict[str, float], list[bool]]  # the metrics, and whether each record's answer is right
+_Answers = tuple[dict[str, float], list[float]]  # the metrics, and each record's share of right answers
 
 
 class WrongMethod(RafloraError):
@@ -444,24 +446,32 @@ def _by_generation(work: _Evaluation, answering: SupportsAnswers, rows: Sequence
                 'no number; set evaluation.match = "exact" to compare texts'
             )
     metrics = work.losses()
+    prompts = []
+    for row in local_rows:
+        prompts += [*(each.prompt for each in earlier_answers_in(row, answering)), answering.prompt(row)]
+    unanswered = [_unanswered(work, answering, row) for row in local_rows]
+    accepted = [each.accepted for record in unanswered for each in record.answers]
     outputs = generate_answers(
         work.model,
-        [answering.prompt(row) for row in local_rows],
+        prompts,
         writer=DecodingOptions(answering.tokenizer, plan.max_new_tokens, answering.ends),
         batch=work.pace.batch,
         report=work.pace.report,
-        references=[answering.response(row) for row in local_rows],
+        references=[each[0] for each in accepted],
     )
-
-    def accepted(row: Row) -> Accepted:
-        return answering.response(row), *other_answers(row, work.tests.config)
-
+    texts = [None if answer.is_cut else answer.text for answer in outputs]
+    records = as_records(list(map(AnsweredRecord, accepted, texts)), [len(each.answers) for each in unanswered])
     is_right = partial(matches, plan.match)
-    pairs = zip(outputs, local_rows, strict=True)
-    right = [not answer.is_cut and is_right(accepted(row), answer.text) for answer, row in pairs]
-    of_all = np.asarray(share.of_all(right), bool)
-    metrics |= _baselines(work, {EXACT_MATCH: is_right}, list(map(accepted, rows)), [each.text for each in outputs])
-    return metrics | {EXACT_MATCH: float(of_all.mean())}, of_all.tolist()
+    of_all = np.asarray(share.of_all([record.mean_score(is_right) for record in records]), float)
+    if len(local_rows) != len(rows):  # as in `_baselines`
+        records = [_unanswered(work, answering, row) for row in rows]
+    constant = constant_total(is_right, work.tests.data.references.train, records) / len(rows)
+    return metrics | {BASELINES[EXACT_MATCH]: constant, EXACT_MATCH: float(of_all.mean())}, of_all.tolist()
+
+
+def _unanswered(work: _Evaluation, answering: SupportsAnswers, row: Row) -> AnsweredRecord:
+    earlier = tuple(AnsweredRecord((each.reference,), None) for each in earlier_answers_in(row, answering))
+    return AnsweredRecord((answering.response(row), *other_answers(row, work.tests.config)), None, earlier=earlier)
 
 
 def _by_choice(work: _Evaluation, answering: SupportsAnswers, rows: Sequence[Row]) -> _Answers:

@@ -8,8 +8,8 @@ from random import Random
 
 from raflora.common.telemetry.metric_names import CHANCE
 from raflora.worker.data.loading import LocalData
-from raflora.worker.scoring.baseline import baseline_total
-from raflora.worker.scoring.grading import score, site_metric
+from raflora.worker.scoring.grading import score
+from raflora.worker.scoring.totals import constant_total, metric_for
 from raflora.worker.trainer.measuring.answer_scoring import Questionnaire
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, losses_by_record
 from raflora.worker.trainer.model.adapter import AdaptedModel
@@ -31,15 +31,15 @@ def held_out_scores(request: Evaluate, model: AdaptedModel, tests: TestData, pac
     sources = data.test_units.records or range(len(data.test))
     rows = [data.test_rows[sources[record[0]]] for record in records]
     asked = Questionnaire(model, tests, rows, request.plan.max_new_tokens)
-    if not (accepted := [question.accepted for question in asked.questions]):
+    if not asked.questions:
         return found
     references = data.references.train
-    metric = site_metric([*references, *(each[0] for each in accepted)], request.plan.answer_metric)
-    answers = asked.answers(pace.batch, pace.report)
-    scores = [0.0 if text is None else score(metric, each, text) for each, text in zip(accepted, answers, strict=True)]
-    written = [text for text in answers if text is not None]
-    constant = baseline_total(partial(score, metric), references, accepted, written) / len(accepted)
-    figures = {CHANCE: constant, UNFINISHED: float(answers.count(None))}
+    answered = asked.records(asked.answers(pace.batch, pace.report))
+    metric = metric_for(answered, references, request.plan.answer_metric)
+    scores = [record.mean_score(partial(score, metric)) for record in answered]
+    constant = constant_total(partial(score, metric), references, answered) / len(answered)
+    unfinished = sum(any(each.after is None for each in record.answers) for record in answered)
+    figures = {CHANCE: constant, UNFINISHED: float(unfinished)}
     return replace(found, outcomes=tuple(scores), metric=metric, metrics=figures)
 
 

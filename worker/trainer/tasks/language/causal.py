@@ -53,6 +53,7 @@ from raflora.worker.readers.rows import DataError, Row, by_file
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.language.chat_templates import printed_date
+from raflora.worker.trainer.tasks.language.earlier_answers import EarlierAnswer, earlier_answers
 from raflora.worker.trainer.tasks.language.language_trainer import (
     IGNORE_INDEX,
     LanguageCollator,
@@ -288,6 +289,10 @@ class LanguagePreparation:
     def response(self, row: Row) -> str:
         """Return the record's (last) answer, read like a generated one. Raises DataError."""
         return self._tokens.reference_text(self._prompted_record(row), row.where)
+
+    def earlier_answers(self, row: Row) -> list[EarlierAnswer]:
+        """Return the record's other trained answers. Raises DataError."""
+        return earlier_answers(self._tokens, self._prompted_record(row), row.where)
 
     def answer(self, row: Row, text: str) -> Sequence[int]:  # noqa: ARG002 # another format may need it
         """Tokenize `text` as an answer, without an end-of-sequence token."""
