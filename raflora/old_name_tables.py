@@ -483,7 +483,7 @@ RENAMED = {
         "free_folder": "prepare_destination",
     },
     "cli.results.loading": {"OWN_CODE": "CUSTOM_TASK", "Place": "ModelLocation", "is_of_hub": "is_namespaced_hub_id"},
-    "cli.results.origin": {"Asked": "PromptFormat", "Measured": "RoundEvaluation"},
+    "cli.results.origin": {"Asked": "raflora.worker.prompting.PromptFormat", "Measured": "RoundEvaluation"},
     "cli.results.report": {"Made": "ExportResult", "Use": "Usage"},
     "cli.run.coordinator": {"begin_anew": "restart_process"},
     "cli.run.personalize": {"home": "personalize"},
@@ -1063,6 +1063,7 @@ RENAMED = {
 }
 # Current module: the modules that took over some of its names, in lookup order.
 SPLIT = {
+    "cli.results.origin": ("worker.model_record", "worker.prompting"),
     "cli.support.connection": ("common.transport.connection",),
     "cli.support.errors": ("common.errors",),
     "common.lora.codec": ("common.lora.tensor_file",),

@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, TypeAlias
 
+from pydantic import TypeAdapter
+
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.cursor import Cursor
@@ -16,6 +18,7 @@ from raflora.common.reports.counts import CountLimits
 from raflora.common.reports.data_summary import DataSummary, summary_from
 from raflora.common.reports.preprocessing import Preprocessing, preprocessing_from
 from raflora.common.reports.sums import Sums
+from raflora.worker.prompting import Prompting
 
 LOSS, GENERATION, CHOICE = METHODS = ("loss", "generation", "choice")  # evaluation methods
 EXACT, LAST_NUMBER = MATCHES = ("exact", "last-number")  # how a generated answer is compared with the reference
@@ -253,6 +256,7 @@ class Loaded:
     num_groups: tuple[int, ...] = ()  # a record without a group counts as one
     batched_examples: int = 0  # as in RankProfile
     token_layers: tuple[str, ...] | None = None  # see trainer/model/token_layers.py; None: not asked for, or not known
+    prompting: Prompting | None = None  # of a language model; it stays at the site
 
 
 @dataclass(frozen=True)
@@ -468,6 +472,8 @@ def _answer(kind: object, content: dict[str, Any]) -> Answer:
             content |= {name: tuple(content[name]) for name in lists if content.get(name) is not None}
             if used := content.get("preprocessing"):
                 content["preprocessing"] = preprocessing_from(used)
+            if prompting := content.get("prompting"):
+                content["prompting"] = TypeAdapter(Prompting).validate_python(prompting)
             return Loaded(modules=modules, tensors=tensors, class_counts=class_counts, summary=summary, **content)
         case "Previewed":
             survey = LengthSurvey(**fields) if (fields := content.pop("survey", None)) else None

@@ -15,7 +15,6 @@ from typing import Protocol
 
 from raflora.cli.one_machine.fork_servers import start_fork_servers
 from raflora.cli.one_machine.processes import Child, Children, ForkServers, output_of, stop_children, wait_for
-from raflora.cli.results.origin import RECORD_FILE
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import Failed
 from raflora.common.errors import Unavailable
@@ -26,6 +25,7 @@ from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.agent.personalization.pipeline import last_gain
 from raflora.worker.agent.supervision.supervisor import SCRIPT_ENDS_SECONDS
 from raflora.worker.config import CUSTOM
+from raflora.worker.model_record import RECORD_FILE
 
 LISTEN_SECONDS = 60.0  # for the coordinator to start accepting calls
 JOIN_SECONDS = 300.0  # between two joins; covers loading torch and the model on a slow, busy machine

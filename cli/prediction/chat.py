@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter
 from cyclopts.types import PositiveInt
 
-from raflora.cli.prediction.loading import data_settings, inference_of, read_export
+from raflora.cli.prediction.loading import Export, data_settings, inference_of, read_export
 from raflora.cli.results.evaluate import BaseModelOptions, is_merged
+from raflora.cli.results.preprocessing import varying_note
 from raflora.cli.support.formatting import counted, plain, plain_lines
 from raflora.cli.support.output import Format
 from raflora.cli.support.site_model import adapter_in
@@ -38,13 +39,18 @@ def chat(
     folder: Annotated[Path, Parameter(help="A folder from `raflora export`, or a worker's state folder.")],
     /,
     *,
-    system: Annotated[str, Parameter(help="The system message of the records, if any. A site's own goes first.")] = "",
+    system: Annotated[str, Parameter(help="A system message in place of the records'. A site's own goes first.")] = "",
+    history: Annotated[
+        bool | None,
+        Parameter(negative="--no-history", help="Show the model earlier turns. Default: unless its records had none."),
+    ] = None,
     image: Annotated[tuple[Path, ...], Parameter(help="An image for the first message. Repeatable.")] = (),
     chat_template_kwargs: Annotated[
         str, Parameter(help="""Variables of the chat template as JSON, such as '{"enable_thinking": true}'.""")
     ] = "",
     max_new_tokens: Annotated[
-        PositiveInt | None, Parameter(help="The longest answer. Default: 256, or half of the model's length if less.")
+        PositiveInt | None,
+        Parameter(help="The longest answer. Default: 256, or more if the model was trained on longer ones."),
     ] = None,
     set_: Annotated[
         tuple[str, ...], Parameter(name="--set", help="Override the prompt format, as in data.chat=true. Repeatable.")
@@ -68,16 +74,21 @@ def chat(
     variables = _template_variables(chat_template_kwargs)
     if variables and not export.config.chat:
         raise ConfigError(f"--chat-template-kwargs: {folder} was not trained with a chat template")
+    has_history = _has_history(export, is_wanted=history)
     set_up_logs("text", "warning")
     inference = inference_of(export, base, batch_size=1, max_new_tokens=max_new_tokens)
     silence_libraries()
-    for note in export.notes:
+    for note in (*export.notes, *inference.notes):
         _note(f"warning: {plain(note)}")
-    if not export.config.chat:
-        _note("This model's prompt format has no turns, so it sees each message without the earlier ones.")
+    if export.origin.defaults.varying and not system:
+        _note(f"warning: {plain(varying_note(export.origin))} (--system)")
     model = inference.chat(system, variables)
     conversation = _Conversation(
-        model, has_adapter=not is_merged(folder), is_json=format == "json", has_vision=has_vision
+        model,
+        has_adapter=not is_merged(folder),
+        is_json=format == "json",
+        has_vision=has_vision,
+        has_history=has_history,
     )
     conversation.images = images
     for message in _messages():
@@ -91,10 +102,24 @@ def chat(
             _note(plain(str(error)) or "Stopped. This answer is not part of the conversation.")
 
 
+def _has_history(export: Export, *, is_wanted: bool | None) -> bool:
+    """Return whether the model sees the earlier turns, and say why not. Raises ConfigError if it cannot."""
+    if not export.config.chat:
+        if is_wanted:
+            raise ConfigError(f"--history: {export.folder} was not trained with a chat template, so it has no turns")
+        _note("This model's prompt format has no turns, so it sees each message without the earlier ones.")
+        return False
+    if is_wanted is None and not export.origin.defaults.has_history:
+        _note("This model was trained on single questions, so it sees each one alone; --history adds the earlier ones.")
+        return False
+    return is_wanted is not False
+
+
 class _Conversation:
     """The history, and which of the two models answers."""
 
-    def __init__(self, model: "Chat", *, has_adapter: bool, is_json: bool, has_vision: bool) -> None:
+    def __init__(self, model: "Chat", *, has_adapter: bool, is_json: bool, has_vision: bool, has_history: bool) -> None:
+        self._has_history = has_history
         self.images: list[dict[str, str]] = []  # for the next message
         self._has_vision = has_vision
         self._model = model
@@ -151,7 +176,8 @@ class _Conversation:
             reply = self._model.reply(history, question, uses_adapter=self._speaker == "adapter", write=self._write)
         finally:
             self._write("\n")
-        self._history = [*history[reply.num_left_out :], (question, reply.content)]
+        if self._has_history:
+            self._history = [*history[reply.num_left_out :], (question, reply.content)]
         if self._is_json:
             print(json.dumps({"model": self._speaker, "prompt": question, **asdict(reply)}), flush=True)
         if reply.num_left_out:

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 from pydantic import ValidationError
 
 from raflora.cli.results.evaluate import BaseModelOptions, is_merged
-from raflora.cli.results.origin import RECORD_FILE, Origin, read_origin
+from raflora.cli.results.origin import Origin, read_origin
+from raflora.cli.results.preprocessing import varying_note
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.site_model import adapter_in, named_base
 from raflora.common.errors import ConfigError
@@ -32,7 +33,9 @@ from raflora.worker.data.columns.detection import (
 )
 from raflora.worker.data.columns.unread import review
 from raflora.worker.data.loading import columns_of
+from raflora.worker.data.records.conversations import side_columns_read
 from raflora.worker.data.source import source_to_predict
+from raflora.worker.model_record import RECORD_FILE
 from raflora.worker.readers.reading import FILE_KINDS, kind_of
 from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
 from raflora.worker.split_rule import read_rule
@@ -84,7 +87,7 @@ def load(
         device: "cpu", "cuda", "cuda:1" and so on. "auto" uses a GPU if there is one.
         dtype: "float32", "bfloat16" or "float16". "auto" uses float32 on a CPU.
         batch_size: The number of records per forward pass.
-        max_new_tokens: A language model's longest answer. Default: 256, or half of the model's length if that is less.
+        max_new_tokens: A language model's longest answer. Default: 256, or more if the model was trained on longer ones.
         data: Keys of a worker's `[data]` section, such as `text_column`. They override the export's preprocessing.
         offline: Whether to use only local files.
 
@@ -107,7 +110,7 @@ def load(
     given: Any = dtype  # validated with the other settings
     base = BaseModelOptions(None if model is None else fspath(model), revision, given, device, offline)
     inference = inference_of(export, base, batch_size=batch_size, max_new_tokens=max_new_tokens)
-    for note in export.notes:
+    for note in (*export.notes, *inference.notes):
         warnings.warn(note, stacklevel=2)
     from raflora.worker.prediction.predictor import Predictor  # noqa: PLC0415 - needs torch
 
@@ -159,7 +162,14 @@ def read_export(folder: Path, overrides: Mapping[str, Any]) -> Export:
     if origin.preprocessing_differs:
         differing = plain(", ".join(origin.preprocessing_differs))
         notes.append(f"the sites differ in {differing}; the export records only one of their settings")
-    return Export(folder, origin, config, tuple(notes))
+    return Export(folder, _with_given_message(origin, overrides.get("system_message")), config, tuple(notes))
+
+
+def _with_given_message(origin: Origin, message: str | None) -> Origin:
+    """Let a system message other than the site's, or an empty one, replace that of the training records."""
+    if origin.asked is None or message is None or (message and message == origin.asked.system_message):
+        return origin
+    return replace(origin, asked=replace(origin.asked, defaults=replace(origin.defaults, system_message="")))
 
 
 def with_columns_of(file: Path, export: Export) -> Export:
@@ -191,9 +201,12 @@ def with_columns_of(file: Path, export: Export) -> Export:
         notes += _unread_notes(
             in_one_layout(Table(origin.task, (), rows, config.model_copy(update=unset)), needs_answer=False)
         )
+    used = config.model_copy(update=unset)
+    if origin.defaults.varying and used.messages_column not in column_names(rows) and not side_columns_read(rows, used):
+        notes.append(varying_note(origin))
     export = replace(
         export,
-        config=config.model_copy(update=unset),
+        config=used,
         notes=(*export.notes, *filter(None, notes)),
         can_score=not unclear,
     )
@@ -263,7 +276,14 @@ def inference_of(export: Export, base: BaseModelOptions, *, batch_size: int, max
         raise ConfigError(f"predictions need {error.name}: pip install 'raflora[worker]'") from None
     adapter = None if merged else folder
     exported = ExportedModel(
-        config, adapter, origin.base_model_digest, origin.task, origin.labels, origin.modules_to_save, origin.modules
+        config,
+        adapter,
+        origin.base_model_digest,
+        origin.task,
+        origin.labels,
+        origin.modules_to_save,
+        origin.modules,
+        origin,
     )
     return Inference(exported, export.config, batch_size=batch_size, max_new_tokens=max_new_tokens)
 

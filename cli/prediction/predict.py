@@ -59,7 +59,7 @@ class PredictionOptions:
     batch_size: PositiveInt = DEFAULT_BATCH_SIZE
     """The number of records per forward pass."""
     max_new_tokens: PositiveInt | None = None
-    """A language model's longest answer. Default: 256, or half of the model's length if that is less."""
+    """A language model's longest answer. Default: 256, or more if the model was trained on longer ones."""
     match: Literal["exact", "last-number"] = "exact"
     """How a generated answer is compared with the reference, as in evaluation.match."""
     no_metrics: bool = False
@@ -106,7 +106,7 @@ def predict(
     silence_libraries()
     scores = export.can_score and not options.no_metrics
     survey = _checked(inference, file, given, reads_labels=scores)
-    for note in export.notes:
+    for note in (*export.notes, *inference.notes):
         stderr_console().print(f"warning: {plain(note)}", soft_wrap=True)
     if compare or out is None:
         compared = inference.compare(inference.rows_in(file), reads_references=scores)

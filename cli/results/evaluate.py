@@ -15,13 +15,14 @@ from cyclopts.types import PositiveInt, UInt32
 from rich.table import Table
 
 from raflora.cli.results.card import is_hub_id
-from raflora.cli.results.origin import RECORD_FILE, Origin, read_origin
+from raflora.cli.results.origin import Origin, read_origin
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import NOTHING, plain
 from raflora.cli.support.output import Format, print_screen
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably
 from raflora.common.tasks import task_spec
+from raflora.worker.model_record import RECORD_FILE
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ import json
 import os
 import secrets
 import shutil
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -34,8 +34,8 @@ from raflora.cli.results.loading import (
     loading_lines,
     unknown_base,
 )
-from raflora.cli.results.origin import RECORD_FILE, Origin, PromptFormat, origin_of, read_origin, write_origin
-from raflora.cli.results.preprocessing import preprocessing_warnings, write_into_merged
+from raflora.cli.results.origin import Origin, origin_of, read_origin
+from raflora.cli.results.preprocessing import preprocessing_warnings, write_into_merged, write_template_with_defaults
 from raflora.cli.results.privacy_section import privacy_warnings
 from raflora.cli.results.report import ExportResult, Usage, as_json, lines_of
 from raflora.cli.results.vllm import (
@@ -70,6 +70,7 @@ from raflora.worker.config import ModelConfig, WorkerConfig
 from raflora.worker.data.loading import read_first
 from raflora.worker.data.records.conversations import PROMPT_RESPONSE, TEXT, format_of, is_chat
 from raflora.worker.layer_names import published_name, renamed
+from raflora.worker.model_record import RECORD_FILE, write_origin
 from raflora.worker.peft_format import (
     CHAT_TEMPLATE_FILE,
     CONFIG_FILE,
@@ -78,6 +79,7 @@ from raflora.worker.peft_format import (
     read_peft_folder,
     write_peft_folder,
 )
+from raflora.worker.prompting import PromptFormat
 from raflora.worker.readers.rows import DataError
 
 if TYPE_CHECKING:
@@ -329,11 +331,12 @@ def _write_folder(
     gguf = _plan_gguf(origin, form, base) if form.for_ == _LLAMA_CPP else None
     checkpoint = gguf.checkpoint if gguf else _checkpoint_of(origin, form, base)
     if base.model is not None:
-        origin = replace(origin, base_model=_name_of(base.model, origin), answer_ends=_stop_tokens(origin, base))
-    elif gguf and not origin.answer_ends:
-        origin = replace(origin, answer_ends=_stop_tokens(origin, replace(base, model=checkpoint)))
+        named = _name_of(base.model, origin)
+        is_local = Path(base.model).expanduser().is_dir() and not is_namespaced_hub_id(named)
+        origin = replace(origin, base_model=named, has_local_base=is_local and origin.has_local_base)
+    origin, changed = _pinned(origin, checkpoint)
     published, layers = _with_checked_layers(replace(published, origin=origin), checkpoint, form)
-    origin = _with_system_placement(published.origin, checkpoint)
+    origin = published.origin
     with staged(folder) as staging:
         details = _write(staging, published, form, base, ModelLocation(name, origin.base_model, form.merged))
         use = _usage(folder, origin, details, form, base)
@@ -341,11 +344,14 @@ def _write_folder(
             served = gguf.write(staging, folder, published.adapter, published.scaling, origin)
             use = Usage(use.load, served.serve, use.warnings + served.warnings)
         write_origin(staging, origin)
+        if form.merged:
+            write_template_with_defaults(staging, origin)
         (staging / CARD_FILE).write_text(card_of(origin, details), encoding="utf-8")
         for file, image in figures_of(origin).items():
             (staging / file).write_text(image, encoding="utf-8")
         files = files_in(staging)
-    return ExportResult(folder, files, origin, details, replace(use, warnings=use.warnings + layers.warnings), layers)
+    use = replace(use, warnings=(*use.warnings, *layers.warnings, *(f"warning: {each}" for each in changed)))
+    return ExportResult(folder, files, origin, details, use, layers)
 
 
 def _plan_gguf(origin: Origin, form: ExportOptions, base: BaseModelOptions) -> "GgufExport":
@@ -385,21 +391,17 @@ def _with_checked_layers(
     return LoadedAdapter(renamed(published.adapter, published_name), published.scaling, origin), layers
 
 
-def _with_system_placement(origin: Origin, checkpoint: str) -> Origin:
-    """Record where training put a site's system message, if the base model's tokenizer is available locally."""
-    asked = origin.asked
-    if not (asked and asked.chat and asked.system_message and find_spec("torch") and find_spec("peft")):
-        return origin
+def _pinned(origin: Origin, checkpoint: str) -> tuple[Origin, list[str]]:
+    """Complete a language model's record from a local base model, and return it with any warnings."""
+    base = Path(checkpoint)
+    if not (task_spec(origin.task).is_language_model and base.is_dir() and find_spec("torch") and find_spec("peft")):
+        return origin, []
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
 
     silence_libraries()  # must run before the next import loads them
-    from raflora.worker.prediction.rendering import prompt_renderer  # noqa: PLC0415 - needs torch
+    from raflora.worker.prediction.pinning import pinned, tokenizer_warnings  # noqa: PLC0415 - needs torch
 
-    render = prompt_renderer(Path(checkpoint), origin.chat_template, origin.template_variables)
-    joined = replace(asked, joins_system_message=True)
-    if render and (prompt := render(asked.messages("Why?"))) and prompt == render(joined.messages("Why?")):
-        return replace(origin, asked=joined)
-    return origin
+    return pinned(origin, base, origin.task), tokenizer_warnings(origin, base)
 
 
 def _write(
@@ -443,23 +445,6 @@ def _name_of(model: str, origin: Origin) -> str:
     return origin.base_model if is_namespaced_hub_id(origin.base_model) else folder.resolve().name
 
 
-def _stop_tokens(origin: Origin, base: BaseModelOptions) -> Mapping[str, int]:
-    """Return the stop tokens if the base model's tokenizer is available locally. Nothing is downloaded."""
-    if (
-        not task_spec(origin.task).is_language_model
-        or base.model is None
-        or find_spec("torch") is None
-        or find_spec("peft") is None
-    ):
-        return {}
-    from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
-
-    silence_libraries()  # must run before the next import loads them
-    from raflora.worker.trainer.model.merge import named_answer_ends  # noqa: PLC0415 - importing torch is slow
-
-    return named_answer_ends(ModelConfig(path=base.model, revision=base.revision, offline=True), origin.chat_template)
-
-
 def _merge(peft: Path, into: Path, origin: Origin, base: BaseModelOptions) -> str:
     """Merge the adapter into the base model, delete the adapter's folder, and return the merged model's dtype."""
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
@@ -477,6 +462,7 @@ def _merge(peft: Path, into: Path, origin: Origin, base: BaseModelOptions) -> st
         labels=origin.labels,
         modules_to_save=origin.modules_to_save,
         chat_template=origin.chat_template,
+        answer_ends=tuple(origin.answer_ends.values()),
     )
     try:
         dtype = merge(request, into)
@@ -537,7 +523,7 @@ def _with_prompt_format(origin: Origin, worker: Path) -> Origin:
     if used is not None and asked != origin.asked:
         template = "" if asked.chat else asked.prompt_template
         used = replace(used, prompt_format=CHAT if asked.chat else TEMPLATE, prompt_template=template)
-    return replace(origin, asked=asked, preprocessing=used)
+    return replace(origin, asked=replace(asked, defaults=origin.defaults), preprocessing=used)
 
 
 def read_prompt_format(

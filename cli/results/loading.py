@@ -67,8 +67,10 @@ def _language_lines(origin: Origin) -> Iterator[str]:
 
 
 def _decoding_lines(origin: Origin) -> Iterator[str]:
-    """Yield what a user must know to read the model's output, where it is not a class or a continued text."""
+    """Yield what a user must know to read the model's output, where it is not a class."""
     spec = task_spec(origin.task)
+    if spec.is_language_model:
+        yield f"model.generation_config.max_new_tokens = {origin.defaults.max_new_tokens}"
     if spec.target is Target.LABEL_SET:
         yield f"# model(**{_inputs(origin)}).logits.sigmoid() holds each label's probability; a label applies above 0.5"
     if spec.target is Target.NUMBER:
@@ -93,10 +95,12 @@ def _inputs(origin: Origin) -> str:
     return f"encode({record})" if used else f"{_variable_of(spec.processor)}({record}, return_tensors='pt')"
 
 
-def _stop_token_lines(origin: Origin) -> Iterator[str]:
-    """Yield the line that sets the stop tokens. With its default EOS token, a base model may run past the answer."""
-    if origin.answer_ends:
-        yield f"base.generation_config.eos_token_id = {list(origin.answer_ends.values())}"
+def _generation_lines(origin: Origin) -> Iterator[str]:
+    """Yield the decoding of training. By its own settings, a base model may sample, and run past the answer."""
+    if task_spec(origin.task).is_language_model:
+        ends = list(origin.answer_ends.values()) or "base.generation_config.eos_token_id"
+        yield "from transformers import GenerationConfig"
+        yield f"base.generation_config = GenerationConfig(do_sample=False, eos_token_id={ends})"
 
 
 def _merged_lines(origin: Origin, place: ModelLocation) -> list[str]:
@@ -113,8 +117,8 @@ def _merged_lines(origin: Origin, place: ModelLocation) -> list[str]:
 
 
 def _dtype_argument(origin: Origin) -> str:
-    """The snippet loads on the CPU, where `raflora predict` uses float32. Rounding changes answers about images."""
-    return ", dtype='float32'" if task_spec(origin.task).is_vision_language else ""
+    """The snippet loads on the CPU, where `raflora predict` uses float32. Rounding changes answers."""
+    return ", dtype='float32'" if task_spec(origin.task).is_language_model else ""
 
 
 def _auto_class(origin: Origin) -> str:
@@ -143,7 +147,7 @@ def _adapter_lines(origin: Origin, place: ModelLocation) -> list[str]:
     labels = f", num_labels={len(origin.labels)}, ignore_mismatched_sizes=True" if trained else ""
     lines += [
         f"base = {loader}.from_pretrained({base}{labels}{_dtype_argument(origin)})",
-        *_stop_token_lines(origin),
+        *_generation_lines(origin),
         f"model = PeftModel.from_pretrained(base, {plain(place.where)!r})",
     ]
     if spec.processor:

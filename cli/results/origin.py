@@ -5,7 +5,7 @@ contains site names only on request.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,23 +15,20 @@ from pydantic import TypeAdapter, ValidationError
 from raflora.common.errors import ConfigError, InvalidRequest
 from raflora.common.reports.leakage import Findings, findings_from
 from raflora.common.reports.preprocessing import (
-    CHAT,
     Preprocessing,
     check_preprocessing,
     preprocessing_from,
-    with_system_message,
 )
 from raflora.common.reports.protection import PrivacyRecord, ProtectionSummary, SiteRecord
 from raflora.common.reports.report import Estimate
-from raflora.common.system.durable import write_durably
 from raflora.common.version import software_version
 from raflora.v1 import federation_pb2, status_pb2
-from raflora.worker.peft_format import public_name, write_chat_template
+from raflora.worker.model_record import RECORD_FILE, ModelRecord
+from raflora.worker.peft_format import public_name
 
 if TYPE_CHECKING:
     from raflora.coordinator.global_adapter.publishing import PublishedAdapter
 
-RECORD_FILE = "raflora.json"
 _MAX_RECORD_BYTES = 256 << 20
 UPDATE_DIGITS = 16  # of each update's SHA-256
 
@@ -100,27 +97,6 @@ class Best:
 
 
 @dataclass(frozen=True)
-class PromptFormat:
-    """A language model's prompt format in training."""
-
-    chat: bool  # whether the chat template of the base model's tokenizer is applied
-    prompt_template: str  # used if `chat` is false; {prompt} is replaced by the question
-    system_message: str = ""  # of one site, in its own exports
-    joins_system_message: bool = False  # to the question, as in training if the chat template has no system role
-
-    @property
-    def full_template(self) -> str:
-        """The prompt template behind the system message."""
-        return with_system_message(self.system_message, self.prompt_template)
-
-    def messages(self, question: str) -> list[dict[str, str]]:
-        """Return the messages that ask a question."""
-        if self.joins_system_message or not self.system_message:
-            return [{"role": "user", "content": with_system_message(self.system_message, question)}]
-        return [{"role": "system", "content": self.system_message}, {"role": "user", "content": question}]
-
-
-@dataclass(frozen=True)
 class PrivacySection:
     """The evidence on an adapter's privacy, beside its `ProtectionSummary`."""
 
@@ -131,42 +107,22 @@ class PrivacySection:
 
 
 @dataclass(frozen=True)
-class Origin:
+class Origin(ModelRecord):
     """The provenance record of an exported folder."""
 
-    federation: str
-    base_model: str
-    base_model_digest: str
-    task: str
-    labels: tuple[str, ...]
-    modules: tuple[str, ...]
-    modules_to_save: tuple[str, ...]
-    manifest_digest: str
-    adapter_digest: str  # of the global adapter, as shown by `status` and `rounds`; empty if unknown
-    method: str
-    round: int
-    num_rounds: int
-    global_rank: int
-    rank: int  # the number of the global adapter's directions in the folder, excluding zero padding
-    software_version: str
     groups: tuple[Group, ...] = ()  # by rank, ascending
     contributors: tuple[Contributor, ...] = ()  # empty unless names were requested
     measured: RoundEvaluation | None = None  # the latest evaluation of this adapter or an earlier one
     best: Best | None = None
-    answer_ends: Mapping[str, int] = field(default_factory=dict)  # stop token IDs by token text; empty if unknown
-    asked: PromptFormat | None = None  # None if unknown
     reports: tuple[dict[str, Any], ...] = ()  # each raflora.v1.MetricsReport of the round in `measured`, as JSON
-    preprocessing: Preprocessing | None = None  # None if no site reported it
     preprocessing_differs: tuple[str, ...] = ()  # the settings in which the sites differ
     initial_adapter_digest: str = ""  # for a warm start, the SHA-256 of the weights file that training started from
     changes: tuple[str, ...] = ()  # the changes of settings and the rollbacks before this adapter
     protection: ProtectionSummary | None = None  # None if it is not recorded
-    chat_template: str = ""  # which replaces the base model's; the folder also holds it as chat_template.jinja
     temperature: float | None = None  # by which the output layer's weight and bias are divided; None: not calibrated
     privacy: PrivacySection | None = None  # None if it is not recorded
     is_renamed: bool = False  # the federation trained these layers under the names of the text-only class
     answer_scores: tuple[AnswerResult, ...] = ()  # of this adapter
-    site_adapter: str = ""  # in a site's folder, "together", "home" or "alone"; `global_rank` is then this adapter's
 
     @property
     def is_site_model(self) -> bool:
@@ -183,18 +139,6 @@ class Origin:
     def was_never_evaluated(self) -> bool:
         """Whether it is known that none was. A site's folders and `export_dir` record nothing about the rounds."""
         return bool(self.adapter_digest or self.groups) and not self.is_evaluated
-
-    def __post_init__(self) -> None:
-        used = self.preprocessing
-        if self.asked is None and used is not None and used.prompt_format:
-            object.__setattr__(
-                self, "asked", PromptFormat(used.prompt_format == CHAT, used.prompt_template or "{prompt}")
-            )
-
-    @property
-    def template_variables(self) -> dict[str, str | bool]:
-        """The recorded variables of the chat template."""
-        return self.preprocessing.template_variables if self.preprocessing else {}
 
     def metrics_reports(self) -> list[status_pb2.MetricsReport]:
         """Parse `reports`. Raises ParseError."""
@@ -291,12 +235,6 @@ def origin_of_published(published: "PublishedAdapter", asked_of_sites: Sequence[
         temperature=published.temperature,
         privacy=privacy_section(published.privacy, asked_of_sites) if published.privacy else None,
     )
-
-
-def write_origin(folder: Path, origin: Origin) -> None:
-    """Write raflora.json, and the chat template if the adapter has its own, to the folder atomically."""
-    write_chat_template(folder, origin.chat_template)
-    write_durably(folder / RECORD_FILE, TypeAdapter(Origin).dump_json(origin, indent=2) + b"\n")
 
 
 def read_origin(folder: Path) -> Origin:

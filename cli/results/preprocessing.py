@@ -5,12 +5,15 @@ from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
 
-from raflora.cli.results.origin import Origin, PromptFormat
+from raflora.cli.results.origin import Origin
 from raflora.cli.support.formatting import plain
-from raflora.common.reports.preprocessing import CHAT, PLAIN_TEXT, TEMPLATE, Preprocessing, with_system_message
+from raflora.common.reports.preprocessing import PLAIN_TEXT, TEMPLATE, Preprocessing
 from raflora.common.tasks import SEQ2SEQ, Input, Target, task_spec, whisper_suppression
+from raflora.worker.peft_format import write_chat_template
+from raflora.worker.prompting import PromptFormat
 
 _WITH_CONTEXT = "  # put a context after the prompt and an empty line"
+_QUESTION = "RafloraQuestion"
 
 
 def encoding_lines(origin: Origin) -> list[str]:
@@ -24,12 +27,12 @@ def encoding_lines(origin: Origin) -> list[str]:
         return []
     if spec.input is Input.IMAGE:
         return list(_image_lines(used))
-    system = origin.asked.system_message if origin.asked else ""
+    asked = origin.asked or PromptFormat(chat=False, prompt_template=used.prompt_template or "{prompt}")
     if spec.is_vision_language:
-        return list(_image_text_lines(used, system))
+        return list(_image_text_lines(used, asked.full_system_message))
     options = f"truncation=True, max_length={used.max_length}, return_tensors='pt'"
     if spec.input is Input.PROMPT:
-        tokens = _prompt_tokens(used, options) if spec.is_encoder_decoder else _prompt_tokens(used, asked=origin.asked)
+        tokens = _prompt_tokens(used, asked, options if spec.is_encoder_decoder else "return_tensors='pt'")
         return [f"def encode(prompt): return {tokens}{_WITH_CONTEXT if used.has_context else ''}", *_option_lines(used)]
     if spec.target is Target.TAGS:
         return [
@@ -71,6 +74,33 @@ def preprocessing_warnings(origin: Origin) -> Iterator[str]:
     used = origin.preprocessing
     if used is not None and used.prompt_format in (TEMPLATE, PLAIN_TEXT) and task_spec(origin.task).is_language_model:
         yield "note: this model was not trained through a chat template; prompt it as the code above does"
+    if origin.defaults.system_message or origin.defaults.tools:
+        yield "note: this folder quotes the system message or tools of the training records, without any noise"
+    if origin.defaults.varying:
+        yield f"warning: {plain(varying_note(origin))}"
+    if origin.asked and origin.asked.chat and not origin.answer_ends:
+        yield "warning: the stop tokens are unknown, so answers may not end; pass --model FOLDER, with raflora[worker]"
+
+
+def varying_note(origin: Origin) -> str:
+    """Say what a question must bring itself."""
+    return f"the training records have different {' and '.join(origin.defaults.varying)}, so give each question its own"
+
+
+def write_template_with_defaults(folder: Path, origin: Origin) -> None:
+    """Make a merged model's chat template add the system message, tools and variables that a request lacks."""
+    asked = origin.asked
+    if asked is None or not origin.chat_template or task_spec(origin.task).is_vision_language:
+        return
+    rules = {f"{name} is not defined": f"{name} = {value!r}" for name, value in origin.template_variables.items()}
+    if asked.defaults.tools:
+        rules["not tools"] = f"tools = {list(asked.defaults.tools)!r}"
+    if system := asked.full_system_message:
+        lacks_it = "messages and messages[0].role == 'user'"
+        lacks_it += f" and {system!r} not in messages[0].content" if asked.joins_system_message else ""
+        rules[lacks_it] = f"messages = {_messages_code(asked, 'messages[0].content')} + messages[1:]"
+    statements = (f"{{% if {condition} %}}{{% set {value} %}}{{% endif %}}" for condition, value in rules.items())
+    write_chat_template(folder, "".join(statements) + origin.chat_template)
 
 
 def write_into_merged(folder: Path, origin: Origin) -> None:
@@ -133,7 +163,7 @@ def _image_text_lines(used: Preprocessing, system: str) -> Iterator[str]:
     encode = "def encode(prompt, *images): return processor.apply_chat_template(messages(prompt, images), **options)"
     yield encode + (_WITH_CONTEXT if used.has_context else "")
     yield from _option_lines(used)
-    yield "# model.generate(**encode(prompt, image), max_new_tokens=256, do_sample=False, repetition_penalty=1.0)"
+    yield "# model.generate(**encode(prompt, image))"
 
 
 def _reading_lines(used: Preprocessing) -> Generator[str, None, str]:
@@ -151,21 +181,23 @@ def _reading_lines(used: Preprocessing) -> Generator[str, None, str]:
     return f"on_white({image}).convert({used.image_mode!r})"
 
 
-def _prompt_tokens(
-    used: Preprocessing, options: str = "return_tensors='pt'", *, asked: PromptFormat | None = None
-) -> str:
-    system = asked.system_message if asked else ""
-    if used.prompt_format == CHAT:
-        options = f"add_generation_prompt=True{_variables(used)}, return_dict=True, return_tensors='pt'"
-        if asked and asked.joins_system_message:
-            question = f"{with_system_message(system, '')!r} + prompt"
-            return f"tokenizer.apply_chat_template([{{'role': 'user', 'content': {question}}}], {options})"
-        first = f"{{'role': 'system', 'content': {system!r}}}, " if system else ""
-        return f"tokenizer.apply_chat_template([{first}{{'role': 'user', 'content': prompt}}], {options})"
-    template = with_system_message(system, used.prompt_template or "{prompt}")
+def _prompt_tokens(used: Preprocessing, asked: PromptFormat, options: str) -> str:
+    if asked.chat:
+        tools = f", tools={list(asked.defaults.tools)!r}" if asked.defaults.tools else ""
+        options = f"add_generation_prompt=True{_variables(used)}{tools}, return_dict=True, {options}"
+        return f"tokenizer.apply_chat_template({_messages_code(asked, 'prompt')}, {options})"
+    template = asked.full_template
     text = "prompt" if template == "{prompt}" else f"{template!r}.replace('{{prompt}}', prompt)"
     tokens = f"tokenizer({text}, {options})"
     return f"{{name: ids[:, :-1] for name, ids in {tokens}.items()}}" if used.strips_eos else tokens
+
+
+def _messages_code(asked: PromptFormat, variable: str) -> str:
+    """Return the messages that ask the question in this variable, as an expression of both Python and Jinja."""
+    messages = asked.messages(_QUESTION)
+    content = messages[-1]["content"]
+    before = content.removesuffix(_QUESTION)
+    return repr(messages).replace(repr(content), f"{before!r} + {variable}" if before else variable)
 
 
 def _variables(used: Preprocessing) -> str:

@@ -11,13 +11,14 @@ from shlex import quote
 
 import numpy as np
 
-from raflora.cli.results.origin import Origin, PromptFormat
+from raflora.cli.results.origin import Origin
 from raflora.cli.support.errors import Failed
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.reports.preprocessing import fill_template
 from raflora.common.tasks import task_spec
 from raflora.worker.peft_format import CHAT_TEMPLATE_FILE
+from raflora.worker.prompting import DEFAULT_NEW_TOKENS, PromptFormat
 
 ACCEPTED_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)  # values of --max-lora-rank; newer versions also accept 1
 LANGUAGE_MODEL = "causal-lm"
@@ -27,6 +28,7 @@ _USUAL_LAYERS = frozenset(
 )
 _UNSAFE_CHARACTERS = re.compile(r"[^A-Za-z0-9._-]+")
 _QUESTION = "What is 2 + 3?"
+_GREEDY = {"temperature": 0, "repetition_penalty": 1}  # vLLM samples by default, with the base model's penalty
 _SHOWN = 3  # layer names listed in a warning
 
 
@@ -143,13 +145,16 @@ def example_request(
         path = "chat/completions"
         question = {"messages": asked.messages(_QUESTION)}
         question |= {"chat_template_kwargs": variables} if variables else {}
+        # With any other choice, a server needs a parser for the calls, and may constrain the answer.
+        question |= {"tools": asked.defaults.tools, "tool_choice": "none"} if asked.defaults.tools else {}
     else:
         template = "{prompt}" if asked is None else asked.full_template
         path = "completions"
         question = {"prompt": fill_template(template, _QUESTION)}
     # By default vLLM uses the base model's stop tokens, which may differ from those the adapter was trained with.
     stops = {"stop_token_ids": list(answer_ends)} if answer_ends else {}
-    request = json.dumps({"model": model, **question, "max_tokens": 32, **stops})
+    limit = asked.defaults.max_new_tokens if asked else DEFAULT_NEW_TOKENS
+    request = json.dumps({"model": model, **question, **_GREEDY, "max_tokens": limit, **stops})
     return f"curl http://localhost:{port}/v1/{path} -H 'Content-Type: application/json' -d {quote(request)}"
 
 

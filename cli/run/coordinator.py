@@ -13,7 +13,7 @@ import numpy as np
 import structlog
 from cyclopts import Parameter
 
-from raflora.cli.results.origin import origin_of_published, write_origin
+from raflora.cli.results.origin import origin_of_published
 from raflora.cli.setup.initial_adapter import read_initial_adapter
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import DatabaseAway, NotLeader, TooBusy, Unavailable
@@ -32,6 +32,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.server import run_coordinator
 from raflora.coordinator.servicers.handshake import sent_by_sites
 from raflora.coordinator.stores.leader_lock import wait_for_server
+from raflora.worker.model_record import write_origin
 from raflora.worker.peft_format import write_peft_folder
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from raflora.cli.results.origin import RECORD_FILE, Origin, read_origin
+from raflora.cli.results.origin import Origin, read_origin
 from raflora.cli.setup.conventions import check_output_layer, check_vocabulary, languages_in, read_chat_template
 from raflora.cli.setup.init_model import ModelOptions, ModelSections, model_sections
 from raflora.cli.setup.model_files import MetadataUnavailable, read_metadata
@@ -22,6 +22,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.global_adapter.warm_start import GivenAdapter, check_base_name, warm_adapter
 from raflora.coordinator.manifest import Manifest, WarmStart
 from raflora.worker.config import CUSTOM, ModelConfig
+from raflora.worker.model_record import RECORD_FILE
 from raflora.worker.peft_adapters import read_adapter_folder
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE
 from raflora.worker.trainer_protocol import ModelOrder

@@ -6,12 +6,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from raflora.cli.results.card import is_hub_id
-from raflora.cli.results.origin import RECORD_FILE, Origin, read_origin
+from raflora.cli.results.origin import Origin, read_origin
 from raflora.cli.support.formatting import plain
 from raflora.common.errors import ConfigError
 from raflora.worker.agent.auth.identity import has_had_worker
 from raflora.worker.agent.personalization.export import GLOBAL_COPY, HOME
 from raflora.worker.agent.personalization.history import read_history
+from raflora.worker.model_record import RECORD_FILE
 from raflora.worker.peft_format import CONFIG_FILE
 
 

@@ -17,7 +17,6 @@ from tiny_models import CHAT_TEMPLATE
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raflora.cli.main import main
-from raflora.cli.results.origin import PromptFormat
 from raflora.cli.support.formatting import plain_lines
 from raflora.common.reports.preprocessing import CHAT, Preprocessing
 from raflora.v1 import status_pb2
@@ -25,6 +24,7 @@ from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
 from raflora.worker.prediction.chat import TextStream
 from raflora.worker.prediction.rendering import prompt_renderer
+from raflora.worker.prompting import PromptFormat
 from raflora.worker.trainer.tasks.language.replies import AnswerReader
 
 pytestmark = pytest.mark.torch

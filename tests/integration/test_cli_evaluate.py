@@ -18,9 +18,9 @@ from tiny_models import LLAMA_ORDER, random_adapter, tiny_llama
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
 from raflora.cli.main import main
-from raflora.cli.results.origin import RECORD_FILE, write_origin
 from raflora.common.lora.adapter import Adapter, initial_adapter
 from raflora.worker.config import ModelConfig
+from raflora.worker.model_record import RECORD_FILE, write_origin
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE, write_peft_folder
 from raflora.worker.trainer.measuring.benchmarks import Benchmark, _model_of
 from raflora.worker.trainer.measuring.generation import PromptedAnswer, log_likelihoods
@@ -57,7 +57,8 @@ metric_list:
 # Runs several commands in one subprocess, so that lm-eval and torch are imported once.
 _DRIVER = """
 import contextlib, io, json, sys
-from raflora.cli.results.origin import RECORD_FILE, write_origin
+from raflora.worker.model_record import RECORD_FILE
+from raflora.worker.model_record import write_origin
 from raflora.cli.main import main
 told = []
 for arguments in json.loads(sys.argv[1]):

@@ -12,7 +12,7 @@ from origins import ORIGIN
 
 from raflora.cli.results.export import read_prompt_format
 from raflora.cli.results.loading import ModelLocation, loading_lines
-from raflora.cli.results.origin import Origin, PromptFormat, read_origin, write_origin
+from raflora.cli.results.origin import Origin, read_origin
 from raflora.cli.results.vllm import (
     ACCEPTED_RANKS,
     Server,
@@ -29,7 +29,9 @@ from raflora.cli.support.errors import Failed
 from raflora.common.errors import AdapterMismatch, ConfigError
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.worker.model_record import write_origin
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE, lora_alpha_of, read_peft_folder, write_peft_folder
+from raflora.worker.prompting import PromptFormat
 
 ADAPTER = Adapter(
     {"q_proj": Factors(np.array([[1.0, 2.0], [3.0, 4.0]], np.float32), np.array([[5.0, 6.0]], np.float32))},

@@ -24,7 +24,6 @@ from vision_models import FAMILIES, save_picture, save_scan, save_vision_model
 from raflora import load
 from raflora.cli.main import main
 from raflora.cli.planning.checkpoint_shapes import estimate_shapes
-from raflora.cli.results.origin import write_origin
 from raflora.cli.setup.init import UpdateOptions, proposed_settings
 from raflora.cli.setup.init_model import ModelOptions
 from raflora.common.lora.adapter import Adapter, Factors
@@ -33,6 +32,7 @@ from raflora.common.tasks import IMAGE_TEXT
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import load_data
+from raflora.worker.model_record import write_origin
 from raflora.worker.peft_format import write_peft_folder
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.dp.training import train_with_dp_sgd

@@ -19,7 +19,7 @@ from tiny_models import LLAMA_ORDER, random_adapter, remainder_above, tiny_llama
 
 from raflora.cli.main import main
 from raflora.cli.results.loading import _language_lines
-from raflora.cli.results.origin import Origin, write_origin
+from raflora.cli.results.origin import Origin
 from raflora.common.lora.adapter import slice_adapter
 from raflora.common.reports.protection import ProtectionSummary
 from raflora.common.tasks import whisper_suppression
@@ -27,6 +27,7 @@ from raflora.coordinator.defaults import evaluation_section
 from raflora.coordinator.manifest import WarmStart
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.columns.detection import detect_columns
+from raflora.worker.model_record import write_origin
 from raflora.worker.prediction.tally import TermTally
 from raflora.worker.prediction.texts import TextRecords, TextWriter
 from raflora.worker.readers.rows import DataError, Row

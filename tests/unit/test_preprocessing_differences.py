@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from raflora.cli.results.export import read_prompt_format
-from raflora.cli.results.origin import PromptFormat
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.reports.preprocessing import CHANGED, CHAT, TEMPLATE, UNREPORTED, Preprocessing
@@ -17,6 +16,7 @@ from raflora.coordinator.membership.preprocessing_check import differing_setting
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 from raflora.worker.agent.loop import _join_entry
 from raflora.worker.agent.messages import JoinDetails, RankProfile
+from raflora.worker.prompting import PromptFormat
 from tests.rounds import ADA, after, claims, joins, started, uploads
 
 CHATS = Preprocessing(64, prompt_format=CHAT)

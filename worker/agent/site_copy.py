@@ -6,6 +6,7 @@ Both stay in the state folder. A failure is only logged.
 import asyncio
 import shlex
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import structlog
@@ -34,6 +35,7 @@ from raflora.worker.agent.personalization.history import (
     record_result,
 )
 from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.model_record import record_in
 from raflora.worker.trainer_protocol import Evaluate, Load, Loaded
 
 _OWN_ADAPTERS = {Kept.HOME: "this site's personalized adapter", Kept.ALONE: "this site's local-only adapter"}
@@ -114,6 +116,7 @@ class SiteCopy:
             base_model_digest=loaded.base_model_digest,
             sentence=f"A copy of {name}, as this site received it.",
             preprocessing=loaded.preprocessing,
+            prompting=loaded.prompting,
             title="Global adapter",
             round=result.round if (result := polled.best or polled.result) else None,
             last_round=polled.result.round if polled.result else None,
@@ -121,6 +124,10 @@ class SiteCopy:
         federation = Federation(load, terms.manifest_digest, terms.wire_dtype.value, terms.global_rank)
         past = read_history(self._context.config.state_dir) or TrainingHistory(federation)  # an evaluator has none
         folder = _claim_folder(self._context.config.state_dir, terms.manifest_digest)
+        if (earlier := record_in(folder)) and earlier.round == contents.round and past.plans:
+            # The settings or the base model's folder may have changed since this adapter was trained.
+            contents = replace(contents, preprocessing=earlier.preprocessing or loaded.preprocessing)
+            contents = replace(contents, prompting=earlier) if earlier.answer_ends else contents
         write_personalized(folder, contents, past)
         return folder
 

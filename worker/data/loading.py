@@ -58,6 +58,7 @@ from raflora.worker.data.site.splitting import SiteHistory, SiteSplit, split_rec
 from raflora.worker.data.site.summary import Split, TextLengths, summary_of
 from raflora.worker.data.source import Role, Source
 from raflora.worker.egress import has_sent_results
+from raflora.worker.prompting import PromptDefaults
 from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import ClassName as ClassName  # noqa: PLC0414 # earlier releases offered it here
 from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
@@ -138,6 +139,15 @@ class DescribesPreprocessing(Protocol):
         ...
 
 
+@runtime_checkable
+class DescribesPrompts(Protocol):
+    """The additional interface of a language model's preparation."""
+
+    def prompt_defaults(self) -> PromptDefaults:
+        """Return what the records that were prepared so far have in common."""
+        ...
+
+
 @dataclass(frozen=True)
 class LocalData:
     """The examples of this site, ready for the model."""
@@ -157,6 +167,7 @@ class LocalData:
     shown: tuple[tuple[str, bool], ...] = ()  # as in PreparedExamples
     store: ExampleStore | None = field(default=None, compare=False)  # None: the examples are in memory
     references: References = field(default_factory=References)
+    prompt_defaults: PromptDefaults | None = None  # of a language model's training records
 
     @property
     def num_examples(self) -> int:
@@ -330,6 +341,7 @@ def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, *, h
     rows, test, opt_outs = without_opt_outs(rows, test, config, has_budget=has_budget)
     shared = () if split.is_same_file else warn_shared_answers(replace(table, rows=rows), test)
     train = preparation.examples(rows, is_training=True) if rows else PreparedExamples((), 0)
+    defaults = preparation.prompt_defaults() if rows and isinstance(preparation, DescribesPrompts) else None
     tested = preparation.examples(test, is_training=False) if test else PreparedExamples((), 0)
     kept = split.only([*rows, *test])
     return LocalData(
@@ -347,6 +359,7 @@ def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, *, h
         references=references_of(kept, preparation, config),
         notes=train.notes + tested.notes + shared,
         shown=train.shown or tested.shown,
+        prompt_defaults=defaults,
     )
 
 

@@ -31,6 +31,7 @@ from raflora.worker.data.references import References
 from raflora.worker.data.site.privacy_units import Units
 from raflora.worker.data.site.record_keys import KeyedRow
 from raflora.worker.data.site.splitting import SiteSplit
+from raflora.worker.prompting import PromptDefaults
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.readers.source_digest import content_digest
 from raflora.worker.split_rule import (
@@ -70,6 +71,7 @@ class _Contents:
     notes: tuple[str, ...]
     shown: tuple[tuple[str, bool], ...]
     references: References
+    prompt_defaults: PromptDefaults | None
 
 
 _STAMP = TypeAdapter(_Stamp)

@@ -14,11 +14,12 @@ from raflora.worker.data.records.conversations import (
     Instruction,
     PlainText,
     check_language_settings,
-    read_record,
 )
+from raflora.worker.data.records.prompt_defaults import read_with_defaults
 from raflora.worker.data.records.turns import ASSISTANT
 from raflora.worker.prediction.model import InferenceModel
 from raflora.worker.prediction.tally import AnswerTally
+from raflora.worker.prompting import DEFAULT_NEW_TOKENS, PromptDefaults
 from raflora.worker.readers.rows import Row, is_null, parse_literal
 from raflora.worker.scoring.totals import AnsweredRecord
 from raflora.worker.trainer.measuring.generation import (
@@ -35,7 +36,6 @@ from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.task import longest_input
 
-DEFAULT_NEW_TOKENS = 256
 _OPEN = "?"  # stands in for the answer, because the training code reads only answered records
 _INPUTS = {PROMPT_RESPONSE: "prompt_column", MESSAGES: "messages_column", TEXT: "text_column"}
 
@@ -43,11 +43,14 @@ _INPUTS = {PROMPT_RESPONSE: "prompt_column", MESSAGES: "messages_column", TEXT: 
 class AnswerRecords:
     """The checks of a language model's records, which need the tokenizer but no weights."""
 
-    def __init__(self, tokens: Tokens, config: DataConfig, *, continues_text: bool) -> None:
+    def __init__(
+        self, tokens: Tokens, config: DataConfig, *, continues_text: bool, defaults: PromptDefaults | None = None
+    ) -> None:
         """With `continues_text`, the model may have been trained on plain text, so a text column is a valid input."""
         check_language_settings(config)
         self.tokens = tokens
         self.config = config
+        self.defaults = defaults or PromptDefaults()
         self._formats = (MESSAGES, PROMPT_RESPONSE, TEXT) if continues_text else (MESSAGES, PROMPT_RESPONSE)
 
     def inputs(self, row: Row) -> Sequence[str]:
@@ -108,21 +111,26 @@ class AnswerRecords:
         values = row.values
         if kind == MESSAGES and isinstance(turns := parse_literal(row[config.messages_column]), list) and turns:
             added = {config.messages_column: [*turns, {"role": ASSISTANT, "content": _OPEN}]}
-            asked = read_record(replace(row, values={**values, **added}), config, kind)
+            asked = read_with_defaults(replace(row, values={**values, **added}), config, kind, self.defaults)
             if isinstance(asked, Conversation) and all(turn.role != ASSISTANT for turn in asked.messages[-2:-1]):
                 return asked, False
         is_choice = not is_null(values.get(config.choices_column)) and not is_null(values.get(config.answer_column))
         is_open = kind == PROMPT_RESPONSE and is_null(values.get(config.response_column)) and not is_choice
-        record = read_record(
-            replace(row, values={**values, config.response_column: _OPEN}) if is_open else row, config, kind
+        record = read_with_defaults(
+            replace(row, values={**values, config.response_column: _OPEN}) if is_open else row,
+            config,
+            kind,
+            self.defaults,
         )
         return (Instruction(record.text, _OPEN), False) if isinstance(record, PlainText) else (record, not is_open)
 
 
-def decoding_options(model: LanguageModel, tokens: Tokens, max_new_tokens: int | None) -> DecodingOptions:
+def decoding_options(
+    model: LanguageModel, tokens: Tokens, max_new_tokens: int | None, *, usual: int = DEFAULT_NEW_TOKENS
+) -> DecodingOptions:
     """Return where answers end. Raises ConfigError if they would leave no room for a prompt."""
     longest = longest_input(model.base)
-    most = max_new_tokens or min(DEFAULT_NEW_TOKENS, longest // 2)
+    most = max_new_tokens or min(usual, longest // 2)
     if most >= longest:
         raise ConfigError(f"max_new_tokens {most}: this model handles at most {longest} tokens in total; lower it")
     return DecodingOptions(tokens.tokenizer, most, tokens.ends)
@@ -135,7 +143,7 @@ class AnswerWriter:
         """Raises ConfigError if the answers would leave no room for a prompt."""
         self._model = model
         self._records = records
-        self._options = decoding_options(model, records.tokens, max_new_tokens)
+        self._options = decoding_options(model, records.tokens, max_new_tokens, usual=records.defaults.max_new_tokens)
         self.cuts = CutTexts(is_deferred=True)
 
     def predict(self, rows: Sequence[Row], batch_size: int, tally: AnswerTally | None = None) -> list[Prediction]:

@@ -9,6 +9,7 @@ from raflora.worker.data.records.conversations import MESSAGES, Conversation, In
 from raflora.worker.data.records.image_records import chat_settings, image_columns, mark_images, record_format
 from raflora.worker.data.records.turns import IMAGE_MARK, PART_MARK
 from raflora.worker.prediction.answers import AnswerRecords
+from raflora.worker.prompting import PromptDefaults
 from raflora.worker.readers.rows import Row, is_null
 from raflora.worker.trainer.tasks.vision.tokens import ImageTokens
 
@@ -18,8 +19,8 @@ _LONGEST_NAME = 200  # a longer text holds the image itself
 class ImageAnswerRecords(AnswerRecords):
     """The checks of a vision-language model's records, which need the processor but no weights."""
 
-    def __init__(self, tokens: ImageTokens, config: DataConfig) -> None:
-        super().__init__(tokens, chat_settings(config), continues_text=False)
+    def __init__(self, tokens: ImageTokens, config: DataConfig, defaults: PromptDefaults | None = None) -> None:
+        super().__init__(tokens, chat_settings(config), continues_text=False, defaults=defaults)
         self._images = tokens.images
         self._settings = config
 

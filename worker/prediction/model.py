@@ -1,6 +1,6 @@
 """Loading of an exported adapter or merged model for inference. The base model must be the one that was trained on."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,6 +15,7 @@ from raflora.common.errors import AdapterMismatch
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import ModelConfig
 from raflora.worker.peft_format import adapted_layers, chat_template_in, with_chat_template
+from raflora.worker.prompting import Prompting
 from raflora.worker.trainer.model.base_model import (
     device_of,
     digest_of_weights,
@@ -41,6 +42,7 @@ class ExportedModel:
     labels: tuple[str, ...]  # empty for a language model, or if the labels are those of the checkpoint's head
     modules_to_save: tuple[str, ...]
     merged_layers: tuple[str, ...] = ()  # those that were adapted, for a merged model
+    prompting: Prompting = field(default_factory=Prompting)
 
 
 @dataclass(frozen=True)
@@ -101,6 +103,8 @@ def load_for_inference(exported: ExportedModel, folder: Path, *, is_switchable: 
     base, new = from_checkpoint(folder, config, exported.task, exported.labels, layers=layers, dtype=dtype)
     if missing := not_under(new, exported.modules_to_save if exported.adapter else ()):
         raise ModelError(f"{config.path}: has no matching weights for {missing[:_SHOWN]}, and the export provides none")
+    if ends := exported.prompting.answer_ends:
+        base.generation_config.eos_token_id = list(ends.values())
     live = base if exported.adapter is None else _with_adapter(base, exported.adapter, is_switchable=is_switchable)
     if not is_quantized(base):
         live.to(device)

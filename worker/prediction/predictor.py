@@ -87,20 +87,35 @@ class Inference:
         self._folder = verified_folder(exported)
         self.labels = labels_of(exported, self._folder)
 
+    @property
+    def notes(self) -> Sequence[str]:
+        """The reasons why this copy of the base model may answer differently."""
+        if not self.spec.is_language_model:
+            return ()
+        from raflora.worker.prediction.pinning import tokenizer_warnings  # noqa: PLC0415 - slow to import
+
+        return tokenizer_warnings(self._exported.prompting, self._folder)
+
     @cached_property
     def records(self) -> TaskRecords:
         """The task's view of a record. The modules of NER and of language models take seconds to import."""
+        defaults = self._exported.prompting.defaults
         if self.spec.is_vision_language:
             from raflora.worker.prediction.image_answers import ImageAnswerRecords  # noqa: PLC0415
             from raflora.worker.trainer.tasks.vision.tokens import ImageTokens  # noqa: PLC0415
 
-            return ImageAnswerRecords(ImageTokens(self._folder, self.config), self.config)
+            return ImageAnswerRecords(ImageTokens(self._folder, self.config), self.config, defaults)
         if self.spec.is_language_model:
             from raflora.worker.prediction.answers import AnswerRecords  # noqa: PLC0415
             from raflora.worker.trainer.tasks.language.tokens import Tokens  # noqa: PLC0415
 
             is_plain = not self.config.chat and self.config.prompt_template == DataConfig().prompt_template
-            return AnswerRecords(Tokens(tokenizer_in(self._folder), self._folder), self.config, continues_text=is_plain)
+            return AnswerRecords(
+                Tokens(tokenizer_in(self._folder), self._folder),
+                self.config,
+                continues_text=is_plain,
+                defaults=defaults,
+            )
         if self.spec.target is Target.TAGS:
             from raflora.worker.prediction.entities import EntityRecords  # noqa: PLC0415
             from raflora.worker.trainer.tasks.entities.recognition import EntityPreparation  # noqa: PLC0415
@@ -183,7 +198,11 @@ class Inference:
 
         records: Any = self.records
         model = load_for_inference(self._exported, self._folder, is_switchable=True)
-        return model, records, decoding_options(model, records.tokens, self._max_new_tokens)
+        return (
+            model,
+            records,
+            decoding_options(model, records.tokens, self._max_new_tokens, usual=records.defaults.max_new_tokens),
+        )
 
     def _in_windows(
         self, rows: Iterable[Row], predict: Callable[[Sequence[Row]], Sequence[Output]]

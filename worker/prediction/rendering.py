@@ -22,6 +22,7 @@ class PromptRenderer:
 
     tokens: Tokens
     variables: Mapping[str, Any]
+    tools: tuple[Mapping[str, Any], ...] = ()
 
     def __call__(self, messages: Sequence[Mapping[str, str]]) -> str:
         """Return the prompt without the start token that a server adds, or "" if the template refuses the messages."""
@@ -51,7 +52,7 @@ class PromptRenderer:
     def _prompt(self, messages: Sequence[Mapping[str, str]], **variables: Any) -> str:
         turns = (*(Message(turn["role"], turn["content"]) for turn in messages), Message(ASSISTANT, "Because."))
         with suppress(DataError, ModelError):
-            return self.tokens.prompt_text(Conversation(turns, options={**self.variables, **variables}), "")
+            return self.tokens.prompt_text(Conversation(turns, self.tools, options={**self.variables, **variables}), "")
         return ""
 
 

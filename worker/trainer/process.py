@@ -46,6 +46,7 @@ from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import WorkerConfig, client_id_of
 from raflora.worker.leakage_scores import MEASUREMENTS
 from raflora.worker.peft_format import with_chat_template
+from raflora.worker.prompting import Prompting, prompt_format_of
 from raflora.worker.split_rule import Use
 from raflora.worker.trainer.hub_code import refuse_hub_code
 from raflora.worker.trainer.measuring.unchanged_update import warn_if_unchanged
@@ -285,6 +286,7 @@ class _Trainer:
             num_groups=data.count_units(per_person=True),
             batched_examples=self._batched_examples(self._session, request.batch_size) if request.batch_size else 0,
             token_layers=token_layers,
+            prompting=_prompting_of(self._session),
         )
 
     def _batched_examples(self, session: _Session, batch_size: int) -> int:
@@ -691,6 +693,16 @@ class _Trainer:
         if self._session is None:
             raise InvalidRequest(f"trainer: {type(request).__name__} before Load")
         return self._session
+
+
+def _prompting_of(session: _Session) -> Prompting | None:
+    if not task_spec(task := session.model.task.name).is_language_model:
+        return None
+    from raflora.worker.prediction.pinning import pinned  # noqa: PLC0415
+
+    data = session.data
+    asked = prompt_format_of(data.preprocessing, session.config.data.system_message, data.prompt_defaults)
+    return pinned(Prompting(asked=asked), session.model.folder, task)
 
 
 def _tried_for_privacy(config: WorkerConfig, model: "AdaptedModel", order: ModelOrder) -> WorkerConfig:

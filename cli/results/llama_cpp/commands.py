@@ -16,6 +16,8 @@ BASE_FILE = "base.gguf"
 MERGED_FILE = "merged.gguf"
 MODELFILE = "Modelfile"
 _TEMPORARY_FILE = "merging.gguf"
+_GREEDY = ("--temp", "0", "--repeat-penalty", "1")
+_OLLAMA_CONTEXT = 2048  # the least default among its releases; it cuts a longer prompt silently
 _PORT = 8080  # llama-server's default
 _ADDS_START = "tokenizer.ggml.add_bos_token"
 _ADDS_END = "tokenizer.ggml.add_eos_token"
@@ -50,7 +52,9 @@ def serving_lines(folder: Path, origin: Origin, served: ServedFormat) -> list[st
     template = ["--chat-template-file", folder / CHAT_TEMPLATE_FILE] if origin.chat_template else []
     return [
         "# Serve it with llama.cpp:",
-        _command("llama-server", *files, "--jinja", *template, *served.options, *_token_overrides(served)),
+        _command(
+            "llama-server", *files, "--jinja", *template, *served.options, *_GREEDY, *_token_overrides(origin, served)
+        ),
         example_request(name, origin.asked, port=_PORT),
         "# Or merge the two files for Ollama:",
         _command("llama-export-lora", *files, "--output", folder / (_TEMPORARY_FILE if has_template else MERGED_FILE)),
@@ -66,10 +70,12 @@ def modelfile(origin: Origin, template: str) -> str:
     lines = [f"FROM ./{MERGED_FILE}"]
     if template:
         lines.append(f'TEMPLATE """{template}"""')
-    if origin.asked and origin.asked.chat and (system := origin.asked.system_message):
+    if origin.asked and origin.asked.chat and (system := origin.asked.full_system_message):
         lines.append(f'SYSTEM """{_within_quotes(system)}"""')
     lines += [f'PARAMETER stop "{end}"' for end in origin.answer_ends if end.isprintable() and '"' not in end]
-    lines.append("PARAMETER repeat_penalty 1")
+    lines += ["PARAMETER temperature 0", "PARAMETER repeat_penalty 1"]
+    if origin.preprocessing and origin.preprocessing.max_length > _OLLAMA_CONTEXT:
+        lines.append(f"PARAMETER num_ctx {origin.preprocessing.max_length}")
     return "\n".join(lines) + "\n"
 
 
@@ -78,11 +84,13 @@ def _within_quotes(text: str) -> str:
     return re.sub('"{3,}', '"', text)
 
 
-def _token_overrides(served: ServedFormat) -> list[str]:
+def _token_overrides(origin: Origin, served: ServedFormat) -> list[str]:
     """Return options that hold for any GGUF file of the base model, whatever its converter assumed."""
-    if served.adds_start is None:
-        return []
-    return ["--override-kv", f"{_ADDS_START}=bool:{str(served.adds_start).lower()},{_ADDS_END}=bool:false"]
+    ends = zip(("eot", "eom"), origin.answer_ends.values(), strict=False)
+    values = [f"tokenizer.ggml.{name}_token_id=int:{token}" for name, token in ends]
+    if served.adds_start is not None:
+        values += [f"{_ADDS_START}=bool:{str(served.adds_start).lower()}", f"{_ADDS_END}=bool:false"]
+    return ["--override-kv", ",".join(values)] if values else []
 
 
 def _start_removal(folder: Path) -> list[str]:

@@ -84,7 +84,7 @@ class GgufExport:
         if renderer.date:
             options += ["--chat-template-kwargs", json.dumps({"date_string": renderer.date})]
         return ServedFormat(
-            ollama_template.from_chat_template(renderer),
+            ollama_template.from_chat_template(replace(renderer, tools=origin.defaults.tools)),
             options,
             adds_start=bool(renderer.added_start) and not renderer.omits_start,
             corrects_start=renderer.omits_start and not self.with_base,

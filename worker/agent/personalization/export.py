@@ -1,30 +1,27 @@
 """Export of the selected adapter as a standard PEFT folder, with a model card and metadata for `raflora export`."""
 
-import json
 import shlex
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.remainder import Remainder
 from raflora.common.lora.target_range import in_target_units
-from raflora.common.reports.preprocessing import CHAT, PLAIN_TEXT, Preprocessing
+from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.system.durable import write_durably
-from raflora.common.tasks import task_spec
 from raflora.common.version import software_version
 from raflora.worker.agent.messages import printable
 from raflora.worker.agent.personalization.history import TrainingHistory
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import Personalization
-from raflora.worker.peft_format import public_name, write_chat_template, write_peft_folder
+from raflora.worker.model_record import ModelRecord, write_origin
+from raflora.worker.peft_format import public_name, write_peft_folder
+from raflora.worker.prompting import Prompting, prompt_format_of
 
 HOME = "home"  # the output folder, inside the state folder
 GLOBAL_COPY = "adapter"  # beside it: the federation's best adapter
-_RECORD = "raflora.json"  # the file name that `raflora export --from` reads
 _CARD = "README.md"
 _METHOD = {
     Kept.HOME: "the global adapter combined with this site's local-only adapter and fine-tuned locally",
@@ -57,6 +54,7 @@ class ExportContents:
     title: str = "Personalized adapter"
     round: int | None = None  # of the global adapter; None: the one that personalization starts from
     last_round: int | None = None  # of the federation, if the site's history may lack it
+    prompting: Prompting | None = None
 
     @property
     def is_class_prior(self) -> bool:
@@ -89,45 +87,40 @@ def write_personalized(folder: Path, made: ExportContents, past: TrainingHistory
         task=order.task,
         modules_to_save=order.modules_to_save,
     )
-    write_chat_template(folder, order.chat_template)
-    record = json.dumps(_record(made, past), indent=2, ensure_ascii=False)
-    write_durably(folder / _RECORD, record.encode() + b"\n")
-    write_durably(folder / _CARD, _card(folder, made, past).encode())
+    write_origin(folder, _record(made, past))
+    write_durably(folder / _CARD, _card(made, past).encode())
 
 
-def _record(made: ExportContents, past: TrainingHistory) -> Mapping[str, Any]:
-    """Return the metadata from which `raflora export --from` builds its Origin."""
+def _record(made: ExportContents, past: TrainingHistory) -> ModelRecord:
     federation = past.federation
-    return {
-        "federation": federation.load.federation,
-        "base_model": public_name(made.base_model),
-        "base_model_digest": made.base_model_digest,
-        "task": federation.load.order.task,
-        "labels": federation.load.order.labels,
-        "modules": sorted(made.adapter.modules),
-        "modules_to_save": federation.load.order.modules_to_save,
-        "manifest_digest": federation.manifest_digest,
-        "adapter_digest": "",
-        "method": _method(made, past),
-        "site_adapter": made.kept.value,
-        "round": past.start_round if made.round is None else made.round,
-        "num_rounds": max(past.last_round, made.round or 0, made.last_round or 0),
-        "global_rank": made.adapter.rank,
-        "rank": made.adapter.rank,
-        "software_version": software_version(),
-        "chat_template": federation.load.order.chat_template,
-        **({} if made.preprocessing is None else {"preprocessing": asdict(made.preprocessing)}),
-        **_own_prompt_format(made.preprocessing, past),
-    }
-
-
-def _own_prompt_format(used: Preprocessing | None, past: TrainingHistory) -> Mapping[str, Any]:
-    """Return the entry with the site's system message, which is no part of the preprocessing that it reports."""
-    is_prompted = task_spec(past.federation.load.order.task).is_language_model
-    if not is_prompted or used is None or used.prompt_format == PLAIN_TEXT:
-        return {}
-    asked = {"chat": used.prompt_format == CHAT, "prompt_template": used.prompt_template or "{prompt}"}
-    return {"asked": asked | {"system_message": past.settings.data.system_message}}
+    order = federation.load.order
+    prompting = made.prompting or Prompting()
+    base = Path(made.base_model).expanduser()
+    is_local = bool(made.base_model) and base.is_dir()
+    return ModelRecord(
+        federation=federation.load.federation,
+        base_model=public_name(str(base.absolute()) if is_local else made.base_model),
+        has_local_base=is_local,
+        base_model_digest=made.base_model_digest,
+        task=order.task,
+        labels=order.labels,
+        modules=tuple(sorted(made.adapter.modules)),
+        modules_to_save=order.modules_to_save,
+        manifest_digest=federation.manifest_digest,
+        adapter_digest="",
+        method=_method(made, past),
+        site_adapter=made.kept.value,
+        round=past.start_round if made.round is None else made.round,
+        num_rounds=max(past.last_round, made.round or 0, made.last_round or 0),
+        global_rank=made.adapter.rank,
+        rank=made.adapter.rank,
+        software_version=software_version(),
+        preprocessing=made.preprocessing,
+        asked=prompting.asked or prompt_format_of(made.preprocessing, past.settings.data.system_message),
+        chat_template=prompting.chat_template or order.chat_template,
+        answer_ends=prompting.answer_ends,
+        tokenizer_digest=prompting.tokenizer_digest,
+    )
 
 
 def _method(made: ExportContents, past: TrainingHistory) -> str:
@@ -148,10 +141,9 @@ def _sharing_note(made: ExportContents, global_rank: int) -> str:
     return "This copy has its full rank."
 
 
-def _card(folder: Path, made: ExportContents, past: TrainingHistory) -> str:
-    where, base = (shlex.quote(printable(str(name))) for name in (folder.absolute(), made.base_model))
+def _card(made: ExportContents, past: TrainingHistory) -> str:
     # A custom script's model may have no name or path.
-    line, option = (f"    base model  {base}\n", f" --model {base}") if made.base_model else ("", "")
+    line = f"    base model  {shlex.quote(printable(made.base_model))}\n" if made.base_model else ""
     return f"""\
 ---
 library_name: peft
@@ -173,5 +165,5 @@ This is {_method(made, past)}. {_sharing_note(made, past.federation.global_rank)
 
 This command shows how to load the adapter and writes a copy for other software (`--merged`, `--for vllm`):
 
-    raflora export --from {where}{option} NEW-FOLDER
+    raflora export --from THIS-FOLDER NEW-FOLDER
 """

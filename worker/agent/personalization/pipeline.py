@@ -226,7 +226,7 @@ def _write(context: PersonalizationContext, global_adapter: Evaluate, paths: Map
     made = ExportContents(
         adapter, scaling, gain.kept, where, digest, gain.sentence, gain.personalization, context.loaded.preprocessing
     )
-    made = replace(made, has_baseline=Kept.ALONE in paths)
+    made = replace(made, has_baseline=Kept.ALONE in paths, prompting=context.loaded.prompting)
     write_personalized(context.config.state_dir / HOME, made, context.past)
 
 

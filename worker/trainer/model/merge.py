@@ -8,6 +8,7 @@ import hashlib
 import json
 import shutil
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -16,6 +17,7 @@ from typing import Any
 
 import torch
 from peft import PeftModel
+from transformers import GenerationConfig
 
 from raflora.common.errors import AdapterMismatch
 from raflora.common.tasks import SEQ2SEQ, task_spec
@@ -59,6 +61,7 @@ class MergeRequest:
     labels: tuple[str, ...]
     modules_to_save: tuple[str, ...]
     chat_template: str = ""  # replaces the base model's
+    answer_ends: tuple[int, ...] = ()  # the recorded stop tokens, if any
 
 
 @dataclass(frozen=True)
@@ -91,11 +94,21 @@ def merge(order: MergeRequest, into: Path) -> str:
 def named_answer_ends(model: ModelConfig, chat_template: str = "") -> dict[str, int]:
     """Return the IDs of a base model's stop tokens by token text, or nothing if its tokenizer cannot be loaded."""
     try:
-        tokenizer = tokenizer_in(resolve_folder(model))
+        folder = resolve_folder(model)
+        tokenizer = tokenizer_in(folder)
     except ModelError:
         return {}
     tokenizer.chat_template = chat_template or tokenizer.chat_template
-    return {str(tokenizer.convert_ids_to_tokens(token)): token for token in answer_ends(tokenizer)}
+    return stop_tokens(tokenizer, folder)
+
+
+def stop_tokens(tokenizer: Any, folder: Path) -> dict[str, int]:
+    """Return the IDs by text of the tokens at which an evaluation stops: the trained ones, then the checkpoint's."""
+    ends = list(answer_ends(tokenizer))
+    with suppress(OSError, ValueError, AttributeError):
+        named = json.loads((folder / "generation_config.json").read_bytes()).get("eos_token_id")
+        ends += [token for token in (named if isinstance(named, list) else [named]) if isinstance(token, int)]
+    return {str(tokenizer.convert_ids_to_tokens(token)): token for token in ends if 0 <= token < len(tokenizer)}
 
 
 def verified_base(model: ModelConfig, digest: str) -> Path:
@@ -135,7 +148,7 @@ def _write_merged(order: MergeRequest, folder: Path, into: Path) -> _SavedModel:
             f"{order.model.path}: the merged weights are not finite in {base.dtype}: {error}; use --dtype float32"
         ) from None
     if not task_spec(order.task).is_encoder_decoder:
-        _set_special_tokens(merged, folder)
+        _set_special_tokens(merged, folder, order.answer_ends)
     elif order.task == SEQ2SEQ and order.labels:
         merged.generation_config.update(**follow_languages(tokenizer_in(folder), order.labels).generating)
     merged.save_pretrained(into, max_shard_size=MAX_SHARD_SIZE)
@@ -208,17 +221,19 @@ def check_taken(live: PeftModel, adapter: Path) -> None:
         )
 
 
-def _set_special_tokens(merged: Any, folder: Path) -> None:
-    """Record the stop tokens or the padding token that training used in the model's configuration."""
+def _set_special_tokens(merged: Any, folder: Path, ends: tuple[int, ...]) -> None:
+    """Record the decoding or the padding token that training used in the model's configuration."""
     try:
         tokenizer = tokenizer_in(folder)
     except ModelError:
         return  # image models need no tokenizer, and one that is stored elsewhere brings its own special tokens
     if merged.can_generate():
-        configured = merged.generation_config.eos_token_id
-        ends = [configured] if isinstance(configured, int) else list(configured or [])
-        if missing := [token for token in answer_ends(tokenizer) if token not in ends]:
-            merged.generation_config.eos_token_id = [*ends, *missing]
+        merged.generation_config = GenerationConfig(  # type: ignore[no-untyped-call]
+            do_sample=False,
+            bos_token_id=merged.generation_config.bos_token_id,
+            pad_token_id=tokenizer.pad_token_id,
+            eos_token_id=list(ends or stop_tokens(tokenizer, folder).values()) or None,
+        )
     elif tokenizer.eos_token is not None:
         pad_with_eos(tokenizer, merged.config)
 

@@ -85,7 +85,7 @@ def preprocessing_digests(model: AdaptedModel, image_size: int | None = None) ->
             scale_to(image_size, processor, model.base)
         return {"image processor": _digest(_probe_image_values(processor, mode))}
     tokenizer = tokenizer_in(model.folder)
-    found = {"tokenizer": _digest(list(_ids(tokenizer)))}
+    found = {"tokenizer": tokenizer_digest(tokenizer)}
     if spec.is_vision_language:
         vision = VisionProcessor(model.folder, image_size)
         tokenizer.chat_template = vision.stock.chat_template or tokenizer.chat_template
@@ -96,6 +96,11 @@ def preprocessing_digests(model: AdaptedModel, image_size: int | None = None) ->
         with suppress(*REFUSALS):  # a template may reject a plain conversation; training on one reports the reason
             found["chat template"] = _digest(_written(tokenizer))
     return found
+
+
+def tokenizer_digest(tokenizer: Any) -> str:
+    """Return the digest of a tokenizer's behavior, apart from its chat template."""
+    return _digest(list(_ids(tokenizer)))
 
 
 def _ids(tokenizer: Any) -> Iterator[Any]:

@@ -31,6 +31,7 @@ from raflora.worker.data.records.conversations import prompt_turns, response_in
 from raflora.worker.data.records.side_columns import TOOLS, side_columns
 from raflora.worker.data.records.turns import ASSISTANT, SYSTEM, parse_turns, turns_in
 from raflora.worker.data.site.summary import TextLengths
+from raflora.worker.prompting import PromptDefaults
 from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal
 from raflora.worker.readers.spool import spooled
 from raflora.worker.trainer.modes import adapters_off
@@ -178,6 +179,9 @@ class _Pairs:
 
     def preprocessing(self) -> Preprocessing:
         return (self._trained or self._texts).preprocessing()
+
+    def prompt_defaults(self) -> PromptDefaults:
+        return (self._trained or self._texts).prompt_defaults()
 
     def longest_example(self, tokens: list[int]) -> Example:
         return _joined(*({"input_ids": ids, "labels": ids} for ids in (tokens, tokens[::-1])))

@@ -165,6 +165,7 @@ class LocalPass:
             base_model_digest=context.loaded.base_model_digest,
             sentence=sentence,
             preprocessing=context.loaded.preprocessing,
+            prompting=context.loaded.prompting,
             has_baseline=False,
             title=TITLES[kept],
         )

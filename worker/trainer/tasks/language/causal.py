@@ -45,9 +45,11 @@ from raflora.worker.data.records.conversations import (
     read_record,
     side_columns_dropped,
 )
+from raflora.worker.data.records.prompt_defaults import PromptTally
 from raflora.worker.data.records.turns import THINKING
 from raflora.worker.data.site.record_keys import text_digests
 from raflora.worker.data.site.summary import TextLengths
+from raflora.worker.prompting import PromptDefaults
 from raflora.worker.readers.documents import is_document
 from raflora.worker.readers.rows import DataError, Row, by_file
 from raflora.worker.trainer.modes import evaluation_mode
@@ -146,6 +148,7 @@ class LanguagePreparation:
         self._limits = limits
         self._kind = ""  # the format of the training records, or of an evaluator's test records
         self._has_turns = False  # whether some are conversations, as a prompt of messages makes them
+        self._prompts = PromptTally(config)
 
     def without_chat(self) -> "LanguagePreparation":
         """Return a preparation that takes prompts as they are."""
@@ -273,6 +276,10 @@ class LanguagePreparation:
             strips_eos=self._tokens.appends_eos,
         )
 
+    def prompt_defaults(self) -> PromptDefaults:
+        """See DescribesPrompts."""
+        return self._prompts.defaults()
+
     def _with_chat(self, used: Preprocessing) -> Preprocessing:
         template = self.tokenizer.get_chat_template()
         thinks = self._config.enable_thinking and THINKING in template
@@ -305,6 +312,8 @@ class LanguagePreparation:
         found = self._tokens.tokenize(record, row.where)
         for ids, _ in found.examples:
             check_known(ids, self._limits.num_embeddings, row.where)
+        trained = max(len(labels) - labels.count(IGNORE_INDEX) for _, labels in found.examples)
+        self._prompts.add(row, record, min(trained, self.max_length))
         why = "it has an unknown form, or needs a chat template"
         unread = (f"column {name!r} is not read: {why}" for name in side_columns_dropped(row, self._config, record))
         return replace(found, notes=(*found.notes, *unread))

@@ -103,7 +103,7 @@ def shared_start(one: str, other: str) -> str:
 
 def with_fixed_date(template: str) -> dict[str, str]:
     """Return arguments for apply_chat_template that render `template` with a fixed date."""
-    pinned = _FIXED_DATE_MACRO + template if _CLOCK in template else template
+    pinned = _FIXED_DATE_MACRO + template.removeprefix(_FIXED_DATE_MACRO) if _CLOCK in template else template
     return {"chat_template": pinned, "date_string": _DATE_STRING}
 
 
