@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from pydantic import BaseModel, ConfigDict
 
 from raflora.common.errors import ConfigError
+from raflora.common.settings_paths import located_in_file
 from raflora.common.system.environment import current_environment
 from raflora.common.text.text_files import NoText, read_text
 from raflora.common.validation import validate
@@ -76,7 +77,7 @@ def load_settings(
 
     Without a path, `given` takes the place of the file's content.
     """
-    content = read_toml(path) if path else deepcopy(given or {})
+    content = located_in_file(read_toml(path), path) if path else deepcopy(given or {})
     sources: dict[str, str] = {}
     environment = os.environ if environ is None else environ
     for name, text in sorted(environment.items()):

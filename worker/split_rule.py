@@ -16,6 +16,7 @@ from raflora.worker import egress
 from raflora.worker.readers.rows import DataError
 
 FILE = "split.json"
+OWN_MODEL = -1  # in place of a round's number: the site's model, which personalization has trained too
 USED_FILE = "used-records.bin"  # worker/data/site/used_records.py
 PREPARED_FOLDER = "prepared-examples"  # worker/data/prepared_copy.py
 PENDING_FOLDER = f"{PREPARED_FOLDER}.pending"  # the copy that joining prepares before the site consents

@@ -472,8 +472,7 @@ def _answer(kind: object, content: dict[str, Any]) -> Answer:
             content |= {name: tuple(content[name]) for name in lists if content.get(name) is not None}
             if used := content.get("preprocessing"):
                 content["preprocessing"] = preprocessing_from(used)
-            if prompting := content.get("prompting"):
-                content["prompting"] = TypeAdapter(Prompting).validate_python(prompting)
+            content["prompting"] = TypeAdapter(Prompting | None).validate_python(content.get("prompting"))
             return Loaded(modules=modules, tensors=tensors, class_counts=class_counts, summary=summary, **content)
         case "Previewed":
             survey = LengthSurvey(**fields) if (fields := content.pop("survey", None)) else None

@@ -21,6 +21,7 @@ from raflora.cli.support.errors import ExitCode, Failed
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import Format, open_table, print_screen, stderr_console
 from raflora.cli.support.roles import existing_folder, site_settings_of
+from raflora.cli.support.site_model import adapter_in, settings_behind
 from raflora.common.errors import ConfigError
 from raflora.common.lora.target_range import in_standard_units
 from raflora.common.reports.leakage import MIN_TEST_UNITS, UNTRAINED_RECORDS, Findings, Verdict, attack_of, findings_of
@@ -32,7 +33,9 @@ from raflora.common.transport.connection import reach
 from raflora.v1 import admin_pb2, admin_pb2_grpc
 from raflora.worker import egress
 from raflora.worker.agent.local_audit import Export, measure_at_site
+from raflora.worker.agent.personalization.export import GLOBAL_COPY
 from raflora.worker.agent.personalization.history import TrainingHistory, read_history, with_opt_outs_of
+from raflora.worker.agent.personalization.site_model import changes_since, site_model
 from raflora.worker.agent.positions import read_positions
 from raflora.worker.agent.privacy.ledger import unit_to_report
 from raflora.worker.agent.privacy.report import PrivacyReport, report_on
@@ -45,6 +48,7 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.layer_names import renamed, text_only_name
 from raflora.worker.leakage_scores import Measurements, score_of
 from raflora.worker.peft_format import WEIGHTS_FILE, read_peft_folder
+from raflora.worker.split_rule import OWN_MODEL
 from raflora.worker.trainer_protocol import Loaded
 
 _NO_SITE = "no site sent histograms, which needs policy.may_send_leakage and no privacy budget; see `raflora clients`"
@@ -64,7 +68,9 @@ async def audit(
     /,
     *,
     config: Annotated[Path | None, Parameter(help="The worker's settings file.")] = None,
-    adapter: Annotated[Path | None, Parameter(help="An export to test. Default: the site's latest adapter.")] = None,
+    adapter: Annotated[
+        Path | None, Parameter(help="An export to test. Default: the site's model, if it has one.")
+    ] = None,
     all_sites: Annotated[bool, Parameter(help="As the operator, request the test from all sites, or show it.")] = False,
     again: Annotated[bool, Parameter(help="With --all-sites, repeat a test that has a result.")] = False,
     format: Format = "table",
@@ -83,10 +89,12 @@ async def audit(
     set_up_logs("text", "warning")
     asked = None if state else site_settings_of(config)
     folder = existing_folder("state_dir", asked.state_dir if asked else state or Path(), config)
-    if (past := read_history(folder)) is None or past.newest is None:
+    if (past := read_history(folder)) is None or (latest := past.newest or past.best) is None:
         raise ConfigError(f"state_dir: {folder}: holds no record of a training; try again after the first round")
-    given, what = _export_in(adapter, past) if adapter else (None, _slice_title(folder, past.newest.adapter.digest))
-    data = asked.data if asked else past.settings.data
+    adapter = adapter_in(adapter) if adapter else _model_in(folder)
+    given, what = _export_in(adapter, past) if adapter else (None, _slice_title(folder, latest.adapter.digest))
+    made_with = settings_behind(adapter) if adapter and adapter.absolute().parent == folder else None
+    data = (asked or made_with or past.settings).data
     data = data if data.opt_out else with_opt_outs_of(data, past.settings.data)
     settings = past.settings.model_copy(update={"state_dir": folder, "data": data})
     if (measured := await _measure(settings, past, given)) is None:
@@ -100,7 +108,7 @@ async def audit(
     notes = [
         tested,
         *_caveats(settings, past, measured, is_site_model=adapter is not None and read_origin(adapter).is_site_model),
-        *_untrained_records(settings, past, given),
+        *(() if given and given.round == OWN_MODEL else _untrained_records(settings, past, given)),
         f"The most exposed records stay at this site: {folder / EXPOSED_FILE}",
     ]
     rows = (words.attack_row(f"{name}, per {kind}", one) for kind, own in attacks.items() for name, one in own.items())
@@ -111,6 +119,16 @@ async def audit(
     return _report(
         found, "", [(words.ATTACK_COLUMNS, *rows)], sentences, {"by_unit": by_unit} if format == "json" else {}
     )
+
+
+def _model_in(state_dir: Path) -> Path | None:
+    """Return the site's model, or None while its latest slice is all that it has of the current training."""
+    model = site_model(state_dir)
+    if model is None or (not model.is_own and changes_since(model)):
+        return None
+    if model.is_own:
+        hint(f"to test what the other sites receive, pass --adapter with an export, such as {state_dir / GLOBAL_COPY}")
+    return adapter_in(state_dir)
 
 
 def _slice_title(state_dir: Path, name: str) -> str:
@@ -174,8 +192,13 @@ def _export_in(folder: Path, past: TrainingHistory) -> tuple[Export, str]:
     adapter, scaling = read_peft_folder(folder)
     if origin.is_renamed:
         adapter = renamed(adapter, text_only_name)
-    what = f"the export of round {origin.round}, SHA-256 {blob_of(folder / WEIGHTS_FILE).digest}"
-    return Export(in_standard_units(adapter, origin.task, origin.labels), scaling, origin.round), what
+    name = "this site's own model" if origin.is_site_model else "the export"
+    what = f"{name} of round {origin.round}, SHA-256 {blob_of(folder / WEIGHTS_FILE).digest}"
+    return Export(
+        in_standard_units(adapter, origin.task, origin.labels),
+        scaling,
+        OWN_MODEL if origin.is_site_model else origin.round,
+    ), what
 
 
 def _most_exposed(measured: Measurements, found: Findings) -> list[dict[str, Any]]:

@@ -28,6 +28,7 @@ from raflora.cli.planning.tables import PlanAssumptions, plan_json, plan_screen
 from raflora.cli.setup.init import Passes, UpdateOptions, proposed_settings
 from raflora.cli.setup.init_model import ModelOptions
 from raflora.cli.setup.model_files import MetadataUnavailable, local_copy, read_metadata
+from raflora.cli.support.base_location import noted_base
 from raflora.cli.support.libraries import load_libraries
 from raflora.cli.support.output import Format, print_screen
 from raflora.cli.support.roles import settings_of
@@ -180,6 +181,9 @@ def plan(
     worker = None if step.worker is None else with_policy_file(settings_of(WorkerConfig, step.worker, environ={}))
     budget = _budget_of(worker, promised)
     config = _planned_config(federation, subject, budget, set_, offline=offline)
+    noted = Path(noted_base(federation) if federation and config.adapter.spec is None else "")
+    if not subject.model and noted.name and noted.name == config.model.base_model and noted.is_dir():
+        subject = replace(subject, model=str(noted))
     spec, base = _shapes(config, subject.model, offline=offline)
     if budget is None and config.aggregation.epsilon:
         budget = PrivacyPolicy(epsilon=config.aggregation.epsilon)

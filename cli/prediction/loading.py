@@ -15,8 +15,9 @@ from pydantic import ValidationError
 from raflora.cli.results.evaluate import BaseModelOptions, is_merged
 from raflora.cli.results.origin import Origin, read_origin
 from raflora.cli.results.preprocessing import varying_note
+from raflora.cli.support.base_location import named_base
 from raflora.cli.support.formatting import plain
-from raflora.cli.support.site_model import adapter_in, named_base
+from raflora.cli.support.site_model import adapter_in, settings_behind
 from raflora.common.errors import ConfigError
 from raflora.common.tasks import IMAGE_TEXT, Input, Target, task_spec
 from raflora.worker.agent.personalization.history import read_history
@@ -87,7 +88,7 @@ def load(
         device: "cpu", "cuda", "cuda:1" and so on. "auto" uses a GPU if there is one.
         dtype: "float32", "bfloat16" or "float16". "auto" uses float32 on a CPU.
         batch_size: The number of records per forward pass.
-        max_new_tokens: A language model's longest answer. Default: 256, or more if the model was trained on longer ones.
+        max_new_tokens: A language model's longest answer. Default: 256, or more after training on longer ones.
         data: Keys of a worker's `[data]` section, such as `text_column`. They override the export's preprocessing.
         offline: Whether to use only local files.
 
@@ -215,9 +216,9 @@ def with_columns_of(file: Path, export: Export) -> Export:
 
 def _site_columns(export: Export, names: Sequence[str]) -> dict[str, Any]:
     """Return the site's own columns that the file has, if the export is a personalized adapter in its state folder."""
-    if (past := read_history(export.folder.absolute().parent)) is None:
+    if (settings := settings_behind(export.folder)) is None:
         return {}
-    trained = past.settings.data.model_dump(exclude_defaults=True)
+    trained = settings.data.model_dump(exclude_defaults=True)
     given = {key for key in export.config.model_fields_set if getattr(export.config, key) != _PLACEHOLDERS.get(key)}
     found = {key: name for key, name in trained.items() if key.endswith("_column") and name in names}
     found |= {key: trained[key] for key in trained.keys() & {"answer_form", "ignore_columns"}}

@@ -14,11 +14,12 @@ from cyclopts import Parameter
 from cyclopts.types import PositiveInt, UInt32
 from rich.table import Table
 
-from raflora.cli.results.card import is_hub_id
 from raflora.cli.results.origin import Origin, read_origin
+from raflora.cli.support.base_location import named_base
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import NOTHING, plain
 from raflora.cli.support.output import Format, print_screen
+from raflora.cli.support.site_model import adapter_in
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably
 from raflora.common.tasks import task_spec
@@ -68,7 +69,7 @@ class TaskOptions:
 
 
 def evaluate(
-    folder: Annotated[Path, Parameter(help="An adapter or merged model written by `raflora export`.")],
+    folder: Annotated[Path, Parameter(help="A folder from `raflora export`, or a worker's state folder.")],
     /,
     *,
     tasks: Annotated[
@@ -90,6 +91,7 @@ def evaluate(
     if asking.include_path is not None and not asking.include_path.is_dir():
         raise ConfigError(f"--include-path {asking.include_path}: is not a folder")
     names = _names_in(tasks)
+    folder = adapter_in(folder)
     origin = _origin_of(folder)
     base_model = _base_of(folder, origin, base)
     from raflora.worker.trainer.measuring.benchmarks import Benchmark, BenchmarkFailed, run_benchmark  # noqa: PLC0415 - needs torch
@@ -159,12 +161,7 @@ def _base_of(folder: Path, origin: Origin | None, base: BaseModelOptions) -> str
             file=sys.stderr,
         )
         return base.model
-    named = base.model or origin.base_model
-    if not base.model and not is_hub_id(named) and not Path(named).is_dir():
-        raise ConfigError(
-            f"{folder}: was trained on {plain(named)!r}, which is not a local folder or a Hub ID; pass --model BASE"
-        )
-    return named
+    return base.model or named_base(folder, origin)
 
 
 def is_merged(folder: Path) -> bool:

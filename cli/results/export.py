@@ -50,18 +50,20 @@ from raflora.cli.results.vllm import (
     warnings_for,
 )
 from raflora.cli.setup.model_files import local_copy
+from raflora.cli.support.base_location import local_base, named_base
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import Format
 from raflora.cli.support.roles import settings_of
-from raflora.cli.support.site_model import adapter_in, named_base
+from raflora.cli.support.site_model import adapter_in
 from raflora.cli.watching.rounds import list_rounds
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.target_range import in_target_units
 from raflora.common.reports.calibration import with_temperature
 from raflora.common.reports.preprocessing import CHANGED, CHAT, CHAT_DEFAULT, PROMPT_FORMAT, TEMPLATE, UNREPORTED
+from raflora.common.settings import identity_folder
 from raflora.common.tasks import task_spec
 from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
@@ -189,6 +191,8 @@ async def export(
     _check_form(form, published.origin)
     if form.merged and base.model is None and from_ is not None:
         base = replace(base, model=named_base(from_, published.origin))
+    elif base.model is None and base.revision is None and (near := from_ or connection.identity or identity_folder()):
+        base = replace(base, model=local_base(near, published.origin) or None)
     spec = task_spec(published.origin.task)
     if form.worker is not None and spec.is_language_model:
         published = replace(published, origin=_with_prompt_format(published.origin, form.worker))
@@ -442,7 +446,8 @@ def _name_of(model: str, origin: Origin) -> str:
     folder = Path(model).expanduser()
     if not folder.is_dir():
         return public_name(model)
-    return origin.base_model if is_namespaced_hub_id(origin.base_model) else folder.resolve().name
+    is_known = is_namespaced_hub_id(origin.base_model) or folder.parent.name == "snapshots"  # of the Hub's cache
+    return origin.base_model if is_known else folder.resolve().name
 
 
 def _merge(peft: Path, into: Path, origin: Origin, base: BaseModelOptions) -> str:

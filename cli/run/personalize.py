@@ -13,11 +13,12 @@ from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import human_seconds, plain
 from raflora.cli.support.output import Format, LiveScreen, stderr_console
 from raflora.cli.support.roles import existing_folder, settings_beside, site_settings_of
+from raflora.cli.support.site_model import warn_of_changes
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.agent.personalization.export import HOME
 from raflora.worker.agent.personalization.gain import table_lines
-from raflora.worker.agent.personalization.on_demand import apply_opt_outs, request_personalization
+from raflora.worker.agent.personalization.on_demand import apply_opt_outs, personalize_again, request_personalization
 from raflora.worker.agent.personalization.progress import PersonalizationProgress, phase_name
 from raflora.worker.agent.stored_texts import PAGE_FILE
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
@@ -34,34 +35,41 @@ async def personalize(
     *,
     config: Annotated[Path | None, Parameter(help="The worker's settings file.")] = None,
     set_: Annotated[tuple[str, ...], Parameter(name="--set", help="Override a setting: KEY=VALUE. Repeatable.")] = (),
+    again: Annotated[bool, Parameter(help="Make a new model from today's data and settings.")] = False,
     format: Format = "table",
 ) -> None:
     """Train a personalized adapter and measure the site's gain.
 
     Fine-tunes the global adapter on this site's data: a language model for one or two passes. For a classifier, also
     tries the global adapter with this site's class prior. Then trains a local-only baseline, and compares them by the
-    federation's metric. A running worker does this between rounds. A finished result is only printed.
-    Nothing leaves the site. After Ctrl-C, run the same command to resume.
+    federation's metric. A running worker does this between rounds. A finished result is only printed, and another
+    data.test only scores the model. Nothing leaves the site. After Ctrl-C, run the same command to resume.
     """
     if (state is None) == (config is None):
         raise ConfigError("raflora personalize: pass either the worker's state folder or its settings with --config")
     set_up_logs("text", "warning")
     settings = None if state else _checked(site_settings_of(config, set_))
     folder = existing_folder("state_dir", settings.state_dir if settings else state or Path(), config)
+    current = settings or settings_beside(folder, set_)
     if settings is None and set_:
-        if (beside := settings_beside(folder, set_)) is None:
+        if current is None:
             raise ConfigError(f"--set: there is no {folder.name}.toml beside {folder}; pass the settings with --config")
-        settings = _checked(beside)
-    elif settings is None and (beside := settings_beside(folder)):
-        apply_opt_outs(folder, beside.data)
+        settings = _checked(current)
+    elif settings is None and current:
+        apply_opt_outs(folder, current.data)
     try:
         with _Screen() as screen:
             data, seconds = (settings.data, settings.max_personalization_seconds) if settings else (None, None)
-            gain = await request_personalization(folder, screen.wait, screen.show, data, seconds)
+            if again:
+                gain = await personalize_again(folder, current, screen.show)
+            else:
+                gain = await request_personalization(folder, screen.wait, screen.show, data, seconds, current=current)
     except (TaskFailed, TrainerDied) as error:
         raise Failed(f"the trainer failed: {error}") from None
+    changes = warn_of_changes(folder, current)
     if format == "json":
-        print(json.dumps({**gain.as_json(), "folder": str(folder / HOME)}, indent=2, allow_nan=False))
+        outdated = {"changes": changes} if changes else {}
+        print(json.dumps({**gain.as_json(), "folder": str(folder / HOME), **outdated}, indent=2, allow_nan=False))
     else:
         print(*table_lines(gain), gain.sentence, sep="\n")
         print(f"Personalized adapter (PEFT format, stays at this site): {plain(str(folder / HOME))}")

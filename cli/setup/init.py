@@ -26,11 +26,14 @@ from raflora.cli.setup.init_model import (
     model_sections,
 )
 from raflora.cli.setup.initial_adapter import read_folder, rehearse, warm_sections
+from raflora.cli.support.base_location import local_base, note_base
+from raflora.cli.support.site_model import adapter_in
 from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import ADDRESS_FILE
 from raflora.common.errors import ConfigError
 from raflora.common.recipe.defaults import RecipeChoice
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
+from raflora.common.settings_paths import CONFIG_DIR
 from raflora.common.system.durable import rename_durably, sweep_parts, write_durably
 from raflora.common.tasks import CUSTOM
 from raflora.common.text.durations import NO_LIMIT, parse_duration
@@ -67,6 +70,9 @@ _SEES_UPDATES = (
 _PROPOSES = "Differential privacy is on: joining proposes epsilon {:g} to each site. It takes three organizations.\n"
 _NO_RANKS = "The sites' ranks are ignored: every site trains the same core matrix per layer (`raflora docs ranks`).\n"
 _FEW_RECORDS = "The coordinator adapts the training to a few hundred records, but --recipe 4 may then end better.\n"
+_SHARES_OWN_MODEL = (
+    "Warning: this is a site's own model, which was trained on its records without noise. Every site will receive it."
+)
 _EMBEDDING = re.compile(r"embed(?!_out)|\b(wte|shared)$")
 _NOT_PRIVATE = (
     "--epsilon needs secure aggregation and a built-in task. Without them, leave it out, and let each site set "
@@ -147,7 +153,7 @@ def init(
     if_missing: Annotated[bool, Parameter(help="Create only the parts that do not exist yet.")] = False,
     ask: Annotated[bool, Parameter(help="Prompt for the base model, the task and secure aggregation.")] = False,
     from_adapter: Annotated[
-        Path | None, Parameter(help="Warm start from the LoRA adapter in this PEFT folder, which also names the model.")
+        Path | None, Parameter(help="Warm start from the LoRA adapter in this PEFT folder or worker's state folder.")
     ] = None,
     finish_in: Annotated[
         str, Parameter(help="Time for all rounds, such as 12h, without the final scoring. Slow sites train less.")
@@ -171,7 +177,7 @@ def init(
         return
     hosts = name or (socket.gethostname(),)
     federation = federation or _name_for(folder, hosts[0])
-    place = _place_settings(folder, federation, hosts, port, is_local=bool(name) and set(name) <= set(_LOCAL_NAMES))
+    place = _place_settings(federation, hosts, port, is_local=bool(name) and set(name) <= set(_LOCAL_NAMES))
     text = note = ""
     if settings not in found and from_adapter is not None:
         text, note = _warm_settings(place, from_adapter, subject, updates)
@@ -195,6 +201,7 @@ def init(
             access.write_identity("operator", Role.OPERATOR, ACCESS_DAYS, part, again=True)
     if settings not in found:
         sweep_parts(folder, of=settings.name)
+        note_base(folder, subject.model)
         write_durably(settings, text.encode())
     _print_next_steps(note, text, given)
 
@@ -217,20 +224,18 @@ def proposed_settings(subject: ModelOptions, updates: UpdateOptions) -> dict[str
     sections = model_sections(subject)
     if UNKNOWN_HEAD in sections.text:
         raise ConfigError(f"--model {subject.model}: its head layers are unknown; name them, as in --head classifier")
-    place = _place_settings(Path(_DEFAULT_NAME), _DEFAULT_NAME, _LOCAL_NAMES, 0, is_local=True)
+    place = _place_settings(_DEFAULT_NAME, _LOCAL_NAMES, 0, is_local=True)
     return tomllib.loads(_settings(place, sections, updates))
 
 
-def _place_settings(
-    folder: Path, federation: str, hosts: Sequence[str], port: int, *, is_local: bool
-) -> dict[str, str]:
+def _place_settings(federation: str, hosts: Sequence[str], port: int, *, is_local: bool) -> dict[str, str]:
     """Return the settings that say where the federation runs, as TOML values."""
     values = {
         "name": federation,
-        "state_dir": str(folder / _STATE),
-        "export_dir": str(folder / "adapter"),
+        "state_dir": f"{CONFIG_DIR}/{_STATE}",
+        "export_dir": f"{CONFIG_DIR}/adapter",
         "listen": f"127.0.0.1:{port}" if is_local else f"0.0.0.0:{port}",
-        "folder": str(folder / "authority"),
+        "folder": f"{CONFIG_DIR}/authority",
         "names": tuple(dict.fromkeys([*hosts, *_LOCAL_NAMES])),
     }
     return {key: json.dumps(value) for key, value in values.items()}
@@ -312,8 +317,13 @@ def _warm_settings(
     place: Mapping[str, str], path: Path, subject: ModelOptions, updates: UpdateOptions
 ) -> tuple[str, str]:
     """Return the text of federation.toml for a warm start, and a line on what is kept. Raises ConfigError."""
+    path = adapter_in(path)
     folder = read_folder(path.resolve())
     fewest, notes = _earlier_protection(folder.origin)
+    if folder.origin and folder.origin.is_site_model:
+        notes.append(_SHARES_OWN_MODEL)
+    if folder.origin and not subject.model and "/" not in folder.origin.base_model:
+        subject = replace(subject, model=local_base(path, folder.origin))
     if fewest and updates.masked is None:
         updates = replace(updates, masked=True)
         notes.append("Secure aggregation stays on, as for this adapter; --no-secure-aggregation turns it off.")

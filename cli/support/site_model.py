@@ -1,19 +1,20 @@
-"""The one adapter that a site's state folder stands for in `chat`, `predict` and `export`."""
+"""The one adapter that a site's state folder stands for in every command."""
 
-import json
+import shlex
 import sys
 from contextlib import suppress
 from pathlib import Path
 
-from raflora.cli.results.card import is_hub_id
-from raflora.cli.results.origin import Origin, read_origin
+from raflora.cli.results.origin import read_origin
 from raflora.cli.support.formatting import plain
+from raflora.cli.support.roles import settings_beside
 from raflora.common.errors import ConfigError
 from raflora.worker.agent.auth.identity import has_had_worker
-from raflora.worker.agent.personalization.export import GLOBAL_COPY, HOME
+from raflora.worker.agent.personalization.export import HOME
 from raflora.worker.agent.personalization.history import read_history
+from raflora.worker.agent.personalization.site_model import changes_since, site_model, sources_in
+from raflora.worker.config import WorkerConfig
 from raflora.worker.model_record import RECORD_FILE
-from raflora.worker.peft_format import CONFIG_FILE
 
 
 def adapter_in(folder: Path) -> Path:
@@ -23,42 +24,46 @@ def adapter_in(folder: Path) -> Path:
     """
     if not has_had_worker(folder):
         return folder
-    past = read_history(folder)
-    places = [folder / HOME, *sorted(folder.glob(f"{GLOBAL_COPY}*"), reverse=True)]
-    origins = {place: read_origin(place) for place in places if (place / RECORD_FILE).is_file()}
-    if past is not None:  # the folder may also hold the adapters of an earlier federation
-        origins = {
-            place: each for place, each in origins.items() if each.manifest_digest == past.federation.manifest_digest
-        }
-    if not origins:
+    if (folder / HOME / RECORD_FILE).exists():
+        read_origin(folder / HOME)  # another adapter must not stand in for a damaged one
+    if (model := site_model(folder)) is None:
+        earlier = f"; {folder / HOME} is that of an earlier federation" * (folder / HOME / RECORD_FILE).exists()
         raise ConfigError(
             f"{folder}: this site has no model yet; wait until the federation has finished, or run "
-            "`raflora personalize` with this folder after the first round"
+            f"`raflora personalize` with this folder after the first round{earlier}"
         )
-    # The site's own adapter wins, unless the site has trained further rounds since.
-    last_round = max(past.plans, default=0) if past else 0
-    chosen = max(origins, key=lambda place: min(origins[place].num_rounds, last_round))
-    print(plain(f"using {chosen}: {origins[chosen].method}"), file=sys.stderr)
-    if chosen.name == HOME and past is not None and past.settings.policy.privacy is not None:
+    print(plain(f"using {model.folder}: {model.record.method}"), file=sys.stderr)
+    past = read_history(folder)
+    if model.is_own and past is not None and past.settings.policy.privacy is not None:
         print("warning: this site's privacy budget does not cover its local training", file=sys.stderr)
-    return chosen
+    if model.is_own and model.sources is None:
+        print("warning: this model is provisional; `raflora personalize` completes it", file=sys.stderr)
+    warn_of_changes(folder, current_settings(folder))
+    return model.folder
 
 
-def named_base(folder: Path, origin: Origin) -> str:
-    """Return the local folder or else the Hub ID that the export names. Raises ConfigError if it names neither."""
-    names = [origin.base_model]
-    with suppress(OSError, ValueError, KeyError, TypeError):
-        names.insert(0, str(json.loads((folder / CONFIG_FILE).read_bytes())["base_model_name_or_path"]))
-    if (past := read_history(folder.absolute().parent)) is not None:  # a personalized adapter in its state folder
-        names.insert(0, past.settings.model.path)
-    places = (
-        each for name in filter(None, names) for each in (Path(name).expanduser(), folder.absolute().parent / name)
-    )
-    if local := next((each for each in places if (each / "config.json").is_file()), None):
-        return str(local)
-    if is_hub_id(origin.base_model):
-        return origin.base_model
-    raise ConfigError(
-        f"{folder}: was trained on {plain(origin.base_model)!r}, which is neither a local folder nor a Hub ID; name "
-        "the base model with --model"
-    )
+def warn_of_changes(state_dir: Path, current: WorkerConfig | None) -> list[str]:
+    """Say what has changed since the site's model was made, and return it."""
+    model = site_model(state_dir)
+    changes = changes_since(model, current.data if current else None) if model else []
+    if changes:
+        command = f"raflora personalize {shlex.quote(str(state_dir))} --again"
+        words = f"warning: changed since this model was made: {', '.join(changes)}; `{command}` makes a new one"
+        print(plain(words), file=sys.stderr)
+    return changes
+
+
+def current_settings(state_dir: Path) -> WorkerConfig | None:
+    """Return the settings beside a state folder. A mistake in them must not keep the site from using its model."""
+    with suppress(ConfigError):
+        return settings_beside(state_dir)
+    return None
+
+
+def settings_behind(adapter: Path) -> WorkerConfig | None:
+    """Return the settings with which an adapter in a state folder was made, or None for any other folder."""
+    state_dir = adapter.absolute().parent
+    if (sources := sources_in(adapter)) and (settings := sources.settings_in(state_dir)):
+        return settings
+    past = read_history(state_dir)
+    return past.settings if past else None

@@ -13,6 +13,7 @@ from raflora.common.reports.sums import LEAKAGE
 from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
 from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.history import TrainingHistory
+from raflora.worker.agent.personalization.site_model import load_as_trained
 from raflora.worker.agent.supervision.supervisor import OnProgress, TrainerProcess
 from raflora.worker.config import WorkerConfig
 from raflora.worker.leakage_scores import Measurements, take_measurements
@@ -47,7 +48,9 @@ async def measure_at_site(
     config = settings.model_copy(update={"data": data})
     trainer = TrainerProcess(config.policy.max_task_seconds, launch=config.launch, turns=DeviceScheduler(config))
     try:
-        loaded = await trainer.load(replace(past.federation.load, config_json=config.model_dump_json()))
+        loaded = await load_as_trained(
+            trainer, replace(past.federation.load, config_json=config.model_dump_json()), config
+        )
         if read_rule(state_dir).changed_digest:
             return None
         on_loaded(loaded)

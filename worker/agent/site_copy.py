@@ -35,6 +35,7 @@ from raflora.worker.agent.personalization.history import (
     record_result,
 )
 from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.personalization.site_model import site_model
 from raflora.worker.model_record import record_in
 from raflora.worker.trainer_protocol import Evaluate, Load, Loaded
 
@@ -76,11 +77,11 @@ class SiteCopy:
             self._usage = _usage(name, self._task, folder)
             past = await asyncio.to_thread(read_history, context.config.state_dir)
             has_pass = past is not None and past.has_local_pass
-            if has_pass:
-                await asyncio.to_thread(record_best, context.config.state_dir, None if is_last else result)
+            is_start = not is_last and (has_pass or await asyncio.to_thread(self._is_start, result, past))
+            await asyncio.to_thread(record_best, context.config.state_dir, result if is_start else None)
             if not (has_pass and will_personalize):  # the pass comes first, and its page has all adapters
                 await write_answer_page(context, given, name, opt_outs)
-            if is_last or not has_pass:
+            if not is_start:
                 await asyncio.to_thread(shutil.rmtree, download, ignore_errors=True)
         except (RafloraError, OSError) as error:
             log.warning(_NO_COPY, why=str(error))
@@ -99,6 +100,13 @@ class SiteCopy:
                     self._context.config.state_dir / (HOME if self._task == CUSTOM else ""),
                 )
             )
+
+    def _is_start(self, best: FinalAdapter, past: TrainingHistory | None) -> bool:
+        """Return whether the site's model was made from this adapter, or the site has no other to make one from."""
+        model = site_model(self._context.config.state_dir)
+        if model and model.sources:
+            return best.adapter.digest.startswith(model.sources.global_adapter)
+        return past is not None and past.newest is None
 
     async def _fetch_last(self, last: FinalAdapter) -> None:
         """Cache the adapter for personalization, since the coordinator may stop while the page is written."""

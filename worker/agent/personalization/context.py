@@ -15,6 +15,7 @@ from raflora.worker.agent.personalization.data_digest import DataDigests, discar
 from raflora.worker.agent.personalization.history import BEST, WORK, ReceivedAdapter, TrainingHistory
 from raflora.worker.agent.personalization.recipe import Stage, fine_tuning_rounds, fine_tuning_stage, local_only
 from raflora.worker.agent.personalization.resumable_run import DTYPE, AdapterShape, OnStep, ResumableRun, ignore_step
+from raflora.worker.agent.personalization.site_model import output_folder
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.agent.transport.downloads import REMAINDERS, SLICES, file_of
 from raflora.worker.config import WorkerConfig
@@ -37,6 +38,11 @@ class PersonalizationContext:
     def work(self) -> Path:
         """The folder for intermediate files."""
         return self.config.state_dir.absolute() / WORK
+
+    @property
+    def output(self) -> Path:
+        """The folder of the model that is being made."""
+        return output_folder(self.config.state_dir)
 
     @property
     def spec(self) -> AdapterSpec:

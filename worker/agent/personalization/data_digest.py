@@ -1,16 +1,25 @@
 """Digests of a site's data files, which decide whether stored personalization results still apply."""
 
 import shutil
-from dataclasses import dataclass
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
 
+from raflora.common.settings_paths import is_present
 from raflora.common.system.durable import write_durably
 from raflora.common.system.file_stamp import FileStamp, file_stamp_of
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.names import split_sheet
-from raflora.worker.readers.source_digest import DIGEST_LENGTH, content_digest
+from raflora.worker.readers.source_digest import DIGEST_LENGTH, content_digest, files_stamp
 
 _FILE = "trained-on"  # in the work folder: the digest of the data on which its adapters were trained
+_AGAIN_FILE = "again"  # beside it: the settings of an unfinished `raflora personalize --again`
+# The digests stand for the files, and the other keys only choose test records or save time.
+_NOT_COMPARED = {
+    *("train", "opt_out", "opt_out_may_match_nobody", "test", "test_split", "holdout"),
+    *("group_column", "group_by", "groups_are_persons", "batch_by_length", "ignore_columns"),
+}
 
 
 @dataclass(frozen=True)
@@ -19,15 +28,36 @@ class DataDigests:
 
     train: str = ""
     test: str = ""
+    train_stamp: str = field(default="", compare=False)  # as in `files_stamp`
 
 
-def digests_of(data: DataConfig) -> DataDigests:
-    """Read the data files and return their digests."""
+def digests_of(data: DataConfig, *, known: DataDigests | None = None) -> DataDigests:
+    """Read the data files and return their digests. Training files that are as in `known` are not read."""
     opt_outs = content_digest(str(data.opt_out or ""))
-    train = content_digest(data.train)
+    stamp = files_stamp(str(Path(data.train).expanduser().absolute())) if data.train else ""
+    train = _of_records(known.train) if known and stamp and known.train_stamp == stamp else content_digest(data.train)
     test = content_digest(data.test)
     # A Hub dataset has no digest, but its opt-outs do.
-    return DataDigests(train.ljust(DIGEST_LENGTH, "-") + opt_outs if opt_outs else train, test and test + opt_outs)
+    return DataDigests(
+        train.ljust(DIGEST_LENGTH, "-") + opt_outs if opt_outs else train, test and test + opt_outs, stamp
+    )
+
+
+def changed_data(earlier: DataDigests, later: DataDigests) -> list[str]:
+    """Return in words which of the files that are trained on are known to differ."""
+    changes = {
+        "the training data": differs(_of_records(earlier.train), _of_records(later.train)),
+        "the list of opt-outs": has_other_opt_outs(earlier.train, later.train),
+    }
+    return [name for name, has_changed in changes.items() if has_changed]
+
+
+def changed_settings(earlier: DataConfig, later: DataConfig) -> list[str]:
+    """Return the keys with other values, among those that decide what is trained."""
+    keys = [key for key, value in earlier if key not in _NOT_COMPARED and value != getattr(later, key)]
+    if Path(earlier.train).name != Path(later.train).name and not is_present(later.train):  # another Hub dataset
+        keys.append("train")
+    return [f"data.{key}" for key in keys]
 
 
 def opt_out_stamp(data: DataConfig) -> FileStamp:
@@ -50,7 +80,28 @@ def discard_stale_runs(work: Path, train_digest: str) -> None:
     marker = work / _FILE
     stored = marker.read_text(encoding="ascii", errors="replace") if marker.is_file() else ""
     if differs(stored, train_digest):
-        for folder in filter(Path.is_dir, list(work.iterdir())):
-            shutil.rmtree(folder)
+        _discard_runs(work)
     if train_digest not in ("", stored):
         write_durably(marker, train_digest.encode())
+
+
+@contextmanager
+def fresh_runs(work: Path, data: DataConfig) -> Iterator[None]:
+    """Delete the adapters in the work folder, unless they are those of an interrupted block with these settings."""
+    marker = work / _AGAIN_FILE
+    settings = data.model_dump_json().encode()
+    if not marker.is_file() or marker.read_bytes() != settings:
+        _discard_runs(work)
+        write_durably(marker, settings)
+    yield
+    marker.unlink()
+
+
+def _discard_runs(work: Path) -> None:
+    for folder in filter(Path.is_dir, list(work.iterdir())):
+        shutil.rmtree(folder)
+
+
+def _of_records(digest: str) -> str:
+    """Return a digest without that of the opt-outs."""
+    return digest[:DIGEST_LENGTH].strip("-")

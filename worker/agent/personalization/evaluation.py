@@ -5,6 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from raflora.worker.agent.personalization.context import PersonalizationContext
+from raflora.worker.agent.personalization.kept_model import KeptModel
 from raflora.worker.agent.personalization.resumable_run import DTYPE
 from raflora.worker.agent.personalization.selection import (
     FEW_RECORDS,
@@ -31,7 +32,9 @@ _NO_MEASURE = (
 class CandidateEvaluator:
     """An evaluator of the candidate adapters that keeps the latest result for each."""
 
-    def __init__(self, bench: PersonalizationContext, handed: Evaluate) -> None:
+    def __init__(self, bench: PersonalizationContext, handed: Evaluate, model: KeptModel | None = None) -> None:
+        """A finished `model` takes the place of its candidate, and stays the choice."""
+        self.model = model
         self._context = bench
         self._received = handed
         self._found: dict[Kept, Evaluated] = {}
@@ -44,7 +47,7 @@ class CandidateEvaluator:
 
     async def see_class_prior(self, path: Path) -> None:
         """Evaluate the adapter with the site's class prior, which competes with the fine-tuned one."""
-        if self._context.loaded.num_test_examples > FEW_RECORDS:
+        if self._context.loaded.num_test_examples > FEW_RECORDS and not self._is_finished(Kept.HOME):
             self._class_prior = await self._evaluate(Kept.HOME, path)
 
     async def see_other_baseline(self, path: Path) -> bool:
@@ -58,11 +61,21 @@ class CandidateEvaluator:
     def result_of(self, kept: Kept) -> Evaluated | None:
         """Return the evaluation behind a candidate's outcomes, if there is one."""
         is_class_prior = kept is Kept.HOME and self.outcomes.personalization is Personalization.CLASS_PRIOR
-        return self._class_prior if is_class_prior else self._found.get(kept)
+        return self._class_prior if is_class_prior and self._class_prior else self._found.get(kept)
 
     @property
     def outcomes(self) -> Outcomes:
         """The per-record outcomes of all candidates evaluated so far."""
+        outcomes = self._measured()
+        if self.model is None:
+            return outcomes
+        made_by = self.model.personalization if self._is_finished(Kept.HOME) else outcomes.personalization
+        return replace(outcomes, kept=self.model.kept, personalization=made_by)
+
+    def _is_finished(self, kept: Kept) -> bool:
+        return self.model is not None and self.model.kept is kept
+
+    def _measured(self) -> Outcomes:
         count = self._context.loaded.num_test_examples
         is_custom_script = self._context.past.is_of_own_code
         if is_custom_script and not count:
@@ -95,6 +108,8 @@ class CandidateEvaluator:
             by_record=True,
             trains_core=context.trains_core,
         )
+        if self.model and self._is_finished(kept):
+            order = replace(self.model.located, plan=order.plan, by_record=True)
         async with context.trainer.turn("home"):
             return await context.trainer.evaluate(order, _ignore)
 

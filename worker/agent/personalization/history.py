@@ -1,15 +1,19 @@
 """A file with the site's training history and test split, which is enough to personalize without a coordinator."""
 
+import json
+import re
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
+from typing import Any
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import TypeAdapter
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.rules import has_local_pass
+from raflora.common.settings_paths import located_in_state, paths_from, with_paths
 from raflora.common.system.durable import write_durably
 from raflora.worker.agent.messages import Blob, FinalAdapter, Task, TaskKind
 from raflora.worker.agent.personalization.recipe import without_skew
@@ -20,6 +24,7 @@ WORK = "home-work"  # in the state folder: intermediate files, which can be dele
 BEST = "best-download"  # in the state folder
 _FILE = "past.json"
 _ASKED = "asked"
+_DIRECTORY = re.compile(r"^([\d.e-]+ of )?.*/")  # in a result of `held_out`
 
 
 @dataclass(frozen=True)
@@ -123,16 +128,33 @@ def begin(state_dir: Path, federation: Federation) -> None:
     if past is None or past.federation.manifest_digest != federation.manifest_digest:
         shutil.rmtree(state_dir / WORK, ignore_errors=True)
         past = TrainingHistory(federation)
-    _write(state_dir, replace(past, federation=federation))
+    settings = with_absolute_paths(json.loads(federation.load.config_json))
+    _write(state_dir, _with_settings(replace(past, federation=federation), settings))
 
 
 def read_history(state_dir: Path) -> TrainingHistory | None:
     """Read the history. Return None if the file is missing or corrupt, in which case nothing can be resumed."""
     try:
         content = (state_dir / WORK / _FILE).read_bytes().replace(b'"core_beside":', b'"extra_core_rank":')  # of 0.4.0
-        return _codec().validate_json(content)
-    except (OSError, ValidationError):
+        past = _codec().validate_json(content)
+        return _with_settings(past, located_in_state(json.loads(past.federation.load.config_json), state_dir))
+    except (OSError, ValueError):
         return None
+
+
+def with_absolute_paths(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings as they are stored, so that they hold in any working directory."""
+    return with_paths(settings, paths_from(Path(), settings))
+
+
+def absolute_data(data: DataConfig) -> DataConfig:
+    """Return the data settings as they are stored."""
+    return DataConfig.model_validate(with_absolute_paths({"data": data.model_dump(mode="json")})["data"])
+
+
+def _with_settings(past: TrainingHistory, settings: Mapping[str, Any]) -> TrainingHistory:
+    load = replace(past.federation.load, config_json=json.dumps(settings))
+    return replace(past, federation=replace(past.federation, load=load))
 
 
 def record_result(state_dir: Path, result: FinalAdapter) -> None:
@@ -161,7 +183,7 @@ def record_task(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.
     spared = past.spared
     if steps:
         now = held_out(past.settings.data)
-        spared = now if spared in (None, now) else ""
+        spared = now if spared is None or is_same_split(spared, now) else ""
         # A custom script gets its original plan again, because it may count in epochs.
         length = 0.0 if task.continues_round is None else task.plan.local_epochs  # only `whole_rounds` reads it
         counted = task.plan if past.is_of_own_code else replace(task.plan, local_steps=steps, local_epochs=length)
@@ -203,6 +225,11 @@ def held_out(data: DataConfig) -> str:
     return f"{data.holdout:g} of {data.train}{by_group}" if data.train else ""
 
 
+def is_same_split(one: str, other: str) -> bool:
+    """Return whether two results of `held_out` agree, wherever the files are."""
+    return _DIRECTORY.sub(r"\1", one) == _DIRECTORY.sub(r"\1", other)
+
+
 def with_test_of(data: DataConfig, asked: DataConfig | None) -> DataConfig:
     """Return the site's data settings with the test file of the requester's settings.
 
@@ -226,8 +253,7 @@ def with_opt_outs_of(data: DataConfig, other: DataConfig) -> DataConfig:
 def record_opt_outs(state_dir: Path, past: TrainingHistory, asked: DataConfig) -> None:
     """Make a list of opt-outs that was set after the worker's last start hold for every later personalization."""
     settings = past.settings.model_copy(update={"data": with_opt_outs_of(past.settings.data, asked)})
-    load = replace(past.federation.load, config_json=settings.model_dump_json())
-    _write(state_dir, replace(past, federation=replace(past.federation, load=load)))
+    _write(state_dir, _with_settings(past, settings.model_dump(mode="json")))
 
 
 @cache

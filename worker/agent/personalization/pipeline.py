@@ -29,7 +29,8 @@ from raflora.worker.agent.personalization.data_digest import (
 from raflora.worker.agent.personalization.evaluation import CandidateEvaluator
 from raflora.worker.agent.personalization.export import HOME, ExportContents, with_remainder, write_personalized
 from raflora.worker.agent.personalization.gain import Gain, ModelScore
-from raflora.worker.agent.personalization.history import TrainingHistory, held_out
+from raflora.worker.agent.personalization.history import TrainingHistory, absolute_data, held_out, is_same_split
+from raflora.worker.agent.personalization.kept_model import KeptModel, stored_for_trainer
 from raflora.worker.agent.personalization.local_only.baseline_search import best_baseline
 from raflora.worker.agent.personalization.local_pass.run import LocalPass
 from raflora.worker.agent.personalization.messages import (
@@ -41,11 +42,19 @@ from raflora.worker.agent.personalization.messages import (
 from raflora.worker.agent.personalization.progress import ProgressReporter
 from raflora.worker.agent.personalization.selection import FEW_RECORDS, Outcomes, Personalization, choose, share
 from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.personalization.site_model import (
+    GAIN_FILE,
+    Sources,
+    changes_since,
+    settle_replacement,
+    site_model,
+    write_sources,
+)
 from raflora.worker.agent.personalization.training import CandidateTraining
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.trainer_protocol import Evaluate
 
-_GAIN = "gain.json"
+_KEPT = "kept.safetensors"
 _CLASS_PRIOR = "class-prior.safetensors"
 _DIGEST_PREFIX_LENGTH = 12  # length of the digest prefix that identifies a global adapter
 _NOT_YET = "Not fine-tuned locally yet: wait for the worker to finish, or resume with `raflora personalize`."
@@ -60,28 +69,66 @@ log = structlog.get_logger()
 async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -> Gain:
     """Personalize this global adapter and write `state_dir/home`. Raises TaskFailed, TrainerDied and similar errors.
 
-    Candidates trained for the same global adapter are reused, and evaluated again if the test records have changed.
+    A model from the same global adapter stays, unless the opt-outs have changed or it had too little time. Other test
+    records only score it.
     """
-    folder = bench.config.state_dir / HOME
-    run_dir = bench.work / Path(handed.slice_path).stem[:_DIGEST_PREFIX_LENGTH]
-    known = await asyncio.to_thread(_read_gain, folder, run_dir.name)
-    cached = known and gain_for_data(known, bench.config.data, bench.past.spared, bench.digests)
-    if cached is not None and not needs_more_time(cached, bench.config):
-        return cached
-    if known is not None and _is_only_comparison(known, bench):
+    state_dir = bench.config.state_dir
+    await asyncio.to_thread(settle_replacement, state_dir)
+    known = await asyncio.to_thread(_read_gain, state_dir / HOME, _run_dir(bench, handed).name)
+    if known is None or has_other_opt_outs(known.train_digest, bench.digests.train):
+        return await make_model(bench, handed)
+    model = await asyncio.to_thread(site_model, state_dir)
+    if model and (changes := await asyncio.to_thread(changes_since, model, bench.config.data)):
+        log.warning("this site's model is kept", changed=changes, to_make_a_new_one="raflora personalize --again")
         return known
-    await asyncio.to_thread(discard_stale_runs, bench.work, bench.digests.train)
-    if bench.past.has_local_pass:
-        (folder / _GAIN).unlink(missing_ok=True)  # it describes the adapter about to be replaced
-        await asyncio.to_thread(_tidy, run_dir)  # an interrupted run for an earlier adapter has large checkpoints
-        gain = await LocalPass(bench, handed, run_dir).run()
-    else:
-        gain = await _fine_tune(bench, handed, run_dir)
-    gain = replace(gain, records=held_out(bench.config.data))
-    gain = replace(gain, train_digest=bench.digests.train, test_digest=bench.digests.test)
-    await asyncio.to_thread(_write_gain, folder, run_dir.name, gain)
-    await asyncio.to_thread(_tidy, run_dir)
+    if cached := gain_for_data(known, bench.config.data, bench.past.spared, bench.digests):
+        return await make_model(bench, handed) if needs_more_time(cached, bench.config) else cached
+    return known if _is_only_comparison(known, bench) else await _score_model(bench, handed, known)
+
+
+async def make_model(context: PersonalizationContext, start: Evaluate) -> Gain:
+    """Make the site's model from this global adapter. An earlier one stays in use until this one is complete."""
+    await asyncio.to_thread(settle_replacement, context.config.state_dir)
+    gain = await _compare_candidates(context, start, None)
+    name = _run_dir(context, start).name
+    await asyncio.to_thread(write_sources, context.output, Sources.of(name, context.digests, context.config))
+    await asyncio.to_thread(_write_gain, context.output, name, gain)
+    await asyncio.to_thread(settle_replacement, context.config.state_dir)
     return gain
+
+
+async def _score_model(context: PersonalizationContext, start: Evaluate, known: Gain) -> Gain:
+    """Compare the site's model on other records. That is stored only for the worker's own, or as a first comparison."""
+    folder = context.config.state_dir / HOME
+    file = context.work / _KEPT
+    try:
+        located = await asyncio.to_thread(stored_for_trainer, folder, context.past.federation.load.order, file)
+        gain = await _compare_candidates(context, start, KeptModel(known.kept, known.personalization, located))
+    finally:
+        file.unlink(missing_ok=True)
+    gain = replace(gain, max_seconds=known.max_seconds)
+    is_own_split = absolute_data(context.config.data).test == absolute_data(context.past.settings.data).test
+    if is_own_split or not (known.num_records or known.models):
+        await asyncio.to_thread(_write_gain, folder, _run_dir(context, start).name, gain)
+    return gain
+
+
+async def _compare_candidates(context: PersonalizationContext, start: Evaluate, model: KeptModel | None) -> Gain:
+    """Train the missing candidates and score all. Without a finished `model`, also choose and export one."""
+    run_dir = _run_dir(context, start)
+    await asyncio.to_thread(discard_stale_runs, context.work, context.digests.train)
+    if context.past.has_local_pass:
+        await asyncio.to_thread(_tidy, run_dir)  # an interrupted run for an earlier adapter has large checkpoints
+        gain = await LocalPass(context, start, run_dir, model).run()
+    else:
+        gain = await _fine_tune(context, start, run_dir, model)
+    await asyncio.to_thread(_tidy, run_dir)
+    digests = context.digests
+    return replace(gain, records=held_out(context.config.data), train_digest=digests.train, test_digest=digests.test)
+
+
+def _run_dir(context: PersonalizationContext, start: Evaluate) -> Path:
+    return context.work / Path(start.slice_path).stem[:_DIGEST_PREFIX_LENGTH]
 
 
 def _is_only_comparison(gain: Gain, context: PersonalizationContext) -> bool:
@@ -95,12 +142,12 @@ def needs_more_time(gain: Gain, config: WorkerConfig) -> bool:
     return not gain.num_records and 0 < gain.max_seconds < (config.max_personalization_seconds or inf)
 
 
-async def _fine_tune(bench: PersonalizationContext, handed: Evaluate, run_dir: Path) -> Gain:
+async def _fine_tune(bench: PersonalizationContext, handed: Evaluate, run_dir: Path, model: KeptModel | None) -> Gain:
     """Personalize a model that has no local pass (training.py)."""
     together = run_dir / "together.safetensors"
     received, _ = await asyncio.to_thread(_read, bench, handed)
     await asyncio.to_thread(write_durably, together, encode(received))
-    evaluator = CandidateEvaluator(bench, handed)
+    evaluator = CandidateEvaluator(bench, handed, model)
     progress = ProgressReporter(bench.config.state_dir, bench.seconds_per_step)
     class_prior = await asyncio.to_thread(_write_class_prior, bench, received, run_dir / _CLASS_PRIOR)
     personalization = CandidateTraining(bench, handed, run_dir, evaluator, progress, class_prior)
@@ -130,9 +177,8 @@ async def _make(personalization: CandidateTraining, together: Path, received: Ad
     global_adapter = personalization.handed
     evaluator = personalization.judge
     paths = {Kept.TOGETHER: together}
-    (context.config.state_dir / HOME / _GAIN).unlink(missing_ok=True)  # it describes the adapter about to be replaced
-    # Export the global adapter first, because the rest takes at least as long as the site's federated training.
-    await asyncio.to_thread(_write, context, global_adapter, paths, Gain(_NOT_YET, Kept.TOGETHER))
+    if context.output.name == HOME:  # the site has no model, and the rest takes as long as its federated training
+        await asyncio.to_thread(_write, context, global_adapter, paths, Gain(_NOT_YET, Kept.TOGETHER))
     first = await personalization.first(together)
     if first is not None:
         paths[Kept.HOME] = first
@@ -157,7 +203,8 @@ def _export(personalization: CandidateTraining, paths: Mapping[Kept, Path], gain
     note += lacking_classes_note(gain.kept, names, counts)
     lacking = tuple(name for name, count in zip(names, counts, strict=False) if not count)
     gain = replace(gain, sentence=gain.sentence + note, lacking_classes=lacking)
-    _write(context, personalization.handed, paths, gain)
+    if personalization.judge.model is None:
+        _write(context, personalization.handed, paths, gain)
     return gain
 
 
@@ -169,11 +216,17 @@ def gain_for_data(gain: Gain, data: DataConfig, spared: str | None, digests: Dat
     if digests and has_other_opt_outs(gain.train_digest, digests.train):
         return None
     asked = held_out(data)
-    if gain.records == asked and not (digests and gain.is_of_other_content(digests)):
+    if is_same_split(gain.records, asked) and not (digests and gain.is_of_other_content(digests)):
         return gain
-    if gain.records == asked and not data.test:  # the training file has changed, and with it the held-out part
+    if (
+        is_same_split(gain.records, asked) and not data.test
+    ):  # the training file has changed, and with it the held-out part
         return replace(gain, sentence=f"{gain.sentence} {_OTHER_RECORDS}")
-    return None if data.test or asked == spared else replace(gain, sentence=f"{gain.sentence} {_OTHER_RECORDS}")
+    return (
+        None
+        if data.test or (spared is not None and is_same_split(asked, spared))
+        else replace(gain, sentence=f"{gain.sentence} {_OTHER_RECORDS}")
+    )
 
 
 def _tidy(run_dir: Path) -> None:
@@ -227,11 +280,11 @@ def _write(context: PersonalizationContext, global_adapter: Evaluate, paths: Map
         adapter, scaling, gain.kept, where, digest, gain.sentence, gain.personalization, context.loaded.preprocessing
     )
     made = replace(made, has_baseline=Kept.ALONE in paths, prompting=context.loaded.prompting)
-    write_personalized(context.config.state_dir / HOME, made, context.past)
+    write_personalized(context.output, made, context.past)
 
 
 def _write_gain(folder: Path, of: str, gain: Gain) -> None:
-    write_durably(folder / _GAIN, json.dumps({"of": of, **gain.as_json()}, indent=2).encode() + b"\n")
+    write_durably(folder / GAIN_FILE, json.dumps({"of": of, **gain.as_json()}, indent=2).encode() + b"\n")
 
 
 def last_gain(state_dir: Path, known: TrainingHistory | None = None) -> Gain | None:
@@ -245,7 +298,7 @@ def last_gain(state_dir: Path, known: TrainingHistory | None = None) -> Gain | N
 def stored_gain_key(state_dir: Path) -> str:
     """Return a key for the global adapter and test records of the stored gain, or "" if there is none."""
     try:
-        content = json.loads((state_dir / HOME / _GAIN).read_bytes())
+        content = json.loads((state_dir / HOME / GAIN_FILE).read_bytes())
         return f"{content['of']} {content.get('records', '')} {content.get('train_digest', '')}"
     except (OSError, ValueError, KeyError, TypeError):
         return ""
@@ -254,7 +307,7 @@ def stored_gain_key(state_dir: Path) -> str:
 def _read_gain(folder: Path, of: str) -> Gain | None:
     """Read the stored gain. Return None if it is missing, or if `of` is set and names another global adapter."""
     try:
-        content = json.loads((folder / _GAIN).read_bytes())
+        content = json.loads((folder / GAIN_FILE).read_bytes())
         made_of = content.pop("of")
         kept = Kept(content.pop("kept"))
         personalization = Personalization(content.pop("personalization", Personalization.FINE_TUNING))

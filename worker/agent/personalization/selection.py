@@ -49,6 +49,7 @@ class Outcomes:
     personalization: Personalization = Personalization.FINE_TUNING  # how the adapter behind `home` was made
     metric: str = ""  # empty if a custom script defines the scores
     record_weight: float = 0.0  # how far one record can move the sum of the scores; 0: not known
+    kept: Adapter | None = None  # the choice, if other records have made it
 
     def of(self, adapter: Adapter) -> Sequence[float]:
         """Return the scores of one candidate."""
@@ -150,8 +151,8 @@ def is_better_baseline(outcomes: Outcomes, attempt: Sequence[float]) -> bool:
 
 def choose(outcomes: Outcomes) -> Adapter:
     """Return the personalized adapter, unless another candidate leads it by more than one standard error."""
-    if not outcomes.tell_something:
-        return Adapter.HOME
+    if outcomes.kept or not outcomes.tell_something:
+        return outcomes.kept or Adapter.HOME
     others = [adapter for adapter in (Adapter.TOGETHER, Adapter.ALONE) if outcomes.of(adapter)]
     found = {adapter: outcomes.difference(outcomes.of(adapter), than=outcomes.home) for adapter in others}
     better = [adapter for adapter in others if found[adapter].mean > found[adapter].standard_error]

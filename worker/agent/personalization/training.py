@@ -53,12 +53,14 @@ class CandidateTraining:
     async def first(self, together: Path) -> Path | None:
         """Fine-tune the global adapter for a preliminary result.
 
-        Return None if the final result would be ready just as soon, or if no comparison is possible.
+        Return None if the site has its model, the final result would come as soon, or no comparison is possible.
         """
         await self.judge.see(Kept.TOGETHER, together)
         if not self.judge.outcomes.tell_something:
             return None
         await self._see_class_prior()
+        if self.judge.model:
+            return None
         rounds_alone = self.bench.alone_on_its_way(self.handed.lora_rank, self.handed.scaling).legs_done
         if self._baseline_run.has_begun or len(self.bench.legs_alone) - rounds_alone <= FINE_TUNING_ROUNDS:
             return None

@@ -15,7 +15,7 @@ import numpy as np
 from raflora.common.system.durable import write_durably
 from raflora.worker.data.site.record_keys import KeyedRow
 from raflora.worker.readers.rows import DataError
-from raflora.worker.split_rule import USED_FILE, SplitRule, Use
+from raflora.worker.split_rule import OWN_MODEL, USED_FILE, SplitRule, Use
 
 _HEADER = b"raflora used records 1\n"
 _ENTRY = struct.Struct("<16sBI")  # the digest, the use, and the first round of that use
@@ -59,7 +59,10 @@ class UsedRecords:
 
     def is_in_adapter(self, record: KeyedRow, round_number: int) -> bool:
         """Return whether the global adapter of this round, or with 0 the latest one, was trained on the record."""
-        first = self._rounds[Use.TRAINED].get(self.content_digests(record)[-1])
+        digest = self.content_digests(record)[-1]
+        first = self._rounds[Use.TRAINED].get(digest)
+        if round_number == OWN_MODEL:
+            return first is not None or digest in self._rounds[Use.PERSONALIZED]
         return first is not None and (first <= round_number or not round_number)
 
     def add(self, records: Iterable[KeyedRow], use: Use, round_number: int) -> None:

@@ -1,5 +1,6 @@
 """Readers for the files that come with a task: the rank slice to train, its remainder and the drift."""
 
+from dataclasses import replace
 from pathlib import Path
 
 from raflora.common.errors import InvalidRequest
@@ -51,7 +52,9 @@ def locate_reference(state_dir: Path) -> Evaluate:
     found = request_from_line(_content_of(state_dir / REFERENCE_FILE, "reference"))
     if not isinstance(found, Evaluate):
         raise InvalidRequest(f"trainer: {REFERENCE_FILE} does not locate an adapter")
-    return found
+    folder = (state_dir / REFERENCE_FILE).parent  # which may have moved
+    remainder = found.remainder and replace(found.remainder, path=str(folder / Path(found.remainder.path).name))
+    return replace(found, slice_path=str(folder / Path(found.slice_path).name), remainder=remainder)
 
 
 def _content_of(path: Path, what: str) -> bytes:

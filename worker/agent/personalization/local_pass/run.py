@@ -1,6 +1,6 @@
 """The agent's execution of the plan: the pass, the choice, the local-only baseline, and the comparison.
 
-The output folder always holds the best adapter so far, so the site can use it while the baseline trains.
+A site without a model gets the best adapter so far at once, so it can use that while the baseline trains.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.export import HOME, ExportContents, with_remainder, write_personalized
 from raflora.worker.agent.personalization.gain import BASE, TITLES, Gain
 from raflora.worker.agent.personalization.initialization import strongest_first
+from raflora.worker.agent.personalization.kept_model import KeptModel
 from raflora.worker.agent.personalization.local_pass import report
 from raflora.worker.agent.personalization.local_pass.candidates import Candidates
 from raflora.worker.agent.personalization.local_pass.plan import (
@@ -39,7 +40,11 @@ from raflora.worker.trainer_protocol import TEST, UNDIVIDED, VALIDATION, Evaluat
 class LocalPass:
     """One personalization of one global adapter."""
 
-    def __init__(self, context: PersonalizationContext, received: Evaluate, folder: Path) -> None:
+    def __init__(
+        self, context: PersonalizationContext, received: Evaluate, folder: Path, model: KeptModel | None = None
+    ) -> None:
+        """A finished `model` is only compared with the other candidates, and nothing is exported."""
+        self._model = model
         self._context = context
         self._received = received
         self._candidates = Candidates(context, folder, received.scaling)
@@ -60,19 +65,26 @@ class LocalPass:
     async def _run(self) -> Gain:
         own, alone = self._stages()
         is_cut = self._compares and alone is None
-        self._progress.answer(report.time_sentence(own, alone, self._context.seconds_per_step, is_cut=is_cut))
+        if self._model is None:
+            self._progress.answer(report.time_sentence(own, alone, self._context.seconds_per_step, is_cut=is_cut))
         choice = await self._personalize(own)
-        ready = report.ready_sentence(choice)
-        await asyncio.to_thread(self._export, choice.kept, ready)
-        self._progress.answer(ready)
+        if self._context.output.name == HOME:
+            ready = report.ready_sentence(choice)
+            await asyncio.to_thread(self._export, choice.kept, ready)
+            self._progress.answer(ready)
         choice = await self._add_baselines(alone, choice)
+        if self._model:
+            self._located[self._model.kept] = self._model.located
         scores: dict[str, Evaluated] = {}
         if self._compares:
             for name, located in self._located.items():
                 self._progress.answer(f"Scoring model {len(scores) + 1} of {len(self._located)} on the test records.")
                 scores[name] = await self._candidates.score(located, TEST)
             choice = reconsidered(choice, len(self._losses[0.0]), {name: each.losses for name, each in scores.items()})
+        choice = Choice(self._model.kept) if self._model else choice
         gain = report.gain_of(choice, scores, self._context.loaded.num_test_examples, self._notes)
+        if self._model:
+            return gain
         await asyncio.to_thread(self._export, choice.kept, gain.sentence)
         shown = {title: self._located[name] for name, title in TITLES.items() if name in self._located.keys() - {BASE}}
         await write_compared_answers(self._context.config, self._context.trainer, self._context.loaded, shown)
@@ -169,4 +181,4 @@ class LocalPass:
             has_baseline=False,
             title=TITLES[kept],
         )
-        write_personalized(context.config.state_dir / HOME, contents, context.past)
+        write_personalized(context.output, contents, context.past)
