@@ -430,18 +430,22 @@ class PollTaskResponse(_message.Message):
     def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., finished: bool = ..., status_sentence: _Optional[str] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., best: _Optional[_Union[Result, _Mapping]] = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("adapter", "remainder", "lora_rank", "scaling", "round")
+    __slots__ = ("adapter", "remainder", "lora_rank", "scaling", "round", "plan", "evaluation")
     ADAPTER_FIELD_NUMBER: _ClassVar[int]
     REMAINDER_FIELD_NUMBER: _ClassVar[int]
     LORA_RANK_FIELD_NUMBER: _ClassVar[int]
     SCALING_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
+    PLAN_FIELD_NUMBER: _ClassVar[int]
+    EVALUATION_FIELD_NUMBER: _ClassVar[int]
     adapter: BlobReference
     remainder: BlobReference
     lora_rank: int
     scaling: float
     round: int
-    def __init__(self, adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., round: _Optional[int] = ...) -> None: ...
+    plan: TrainingPlan
+    evaluation: EvaluationPlan
+    def __init__(self, adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., round: _Optional[int] = ..., plan: _Optional[_Union[TrainingPlan, _Mapping]] = ..., evaluation: _Optional[_Union[EvaluationPlan, _Mapping]] = ...) -> None: ...
 
 class Task(_message.Message):
     __slots__ = ("kind", "round", "attempt", "lease_token", "lora_rank", "scaling", "adapter", "plan", "deadline_seconds", "manifest_digest", "evaluation", "remainder", "num_rounds", "masked", "max_change", "steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason", "sum_request", "time_limit_seconds", "continues_round", "transfer")
