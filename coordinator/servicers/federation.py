@@ -17,6 +17,7 @@ import grpc.aio
 
 from raflora.common.errors import InvalidRequest, ProtocolTooOld
 from raflora.common.lora.adapter import MAX_AXES, MAX_TENSORS, AdapterSpec, ModuleShape, TensorShape
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.reports.counts import class_names
 from raflora.common.reports.data_summary import DataSummary, check_summary, summary_from
@@ -378,12 +379,18 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         rank = state.clients[request.client_id].rank
         takes_configured = self._takes_configured(request)
         remainder = await context.slices.remainder_of(digest, rank, takes_configured=takes_configured)
+        first = state.training.first_round if state.training else 1
+        plan = context.known_manifest.plan(
+            first, request.client_id, num_rounds=state.known_rules.num_rounds, head=state.head, training=state.training
+        )
         return pb.Result(
             adapter=_reference(await context.slices.to_keep(digest, rank)),
             remainder=None if remainder is None else _reference(remainder),
             lora_rank=rank,
             scaling=context.known_manifest.scaling(rank),
             round=number,
+            plan=_plan_message(plan),
+            evaluation=self._evaluation(),
         )
 
     def _takes_configured(self, request: pb.PollTaskRequest) -> bool:
@@ -448,18 +455,18 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         check_summary(summary, len(class_names(model.task, model.labels)))
         return summary
 
-    def _evaluation(self, task: Task) -> pb.EvaluationPlan:
+    def _evaluation(self, quantity: str = "") -> pb.EvaluationPlan:
         wanted = self._service.config.evaluation
-        if task.quantity == ANSWER_SCORES:
+        if quantity == ANSWER_SCORES:
             return pb.EvaluationPlan(
-                method=task.quantity,
+                method=quantity,
                 max_new_tokens=wanted.max_scored_tokens,
                 match=wanted.match,
                 max_examples=wanted.scored_answers,
                 answer_metric=wanted.answer_metric,
             )
-        if task.quantity:
-            return pb.EvaluationPlan(method=task.quantity, match=wanted.match)
+        if quantity:
+            return pb.EvaluationPlan(method=quantity, match=wanted.match)
         return pb.EvaluationPlan(
             method=wanted.method,
             max_new_tokens=wanted.max_new_tokens if wanted.method == "generation" else 0,
@@ -482,8 +489,8 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             scaling=task.scaling,
             adapter=_reference(task.slice),
             remainder=None if task.remainder is None else _reference(task.remainder),
-            plan=pb.TrainingPlan(**{name.lower(): value for name, value in asdict(task.plan).items()}),
-            evaluation=self._evaluation(task),
+            plan=_plan_message(task.plan),
+            evaluation=self._evaluation(task.quantity),
             deadline_seconds=task.deadline_seconds,
             time_limit_seconds=task.time_limit_seconds,
             continues_round=task.continues_round,
@@ -497,6 +504,10 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             sum_request=None if task.sum_request is None else pb.SumRequest(**asdict(task.sum_request)),
             max_change=0.0 if task.masked is None else self._service.config.aggregation.max_change or 0.0,
         )
+
+
+def _plan_message(plan: TrainingPlan) -> pb.TrainingPlan:
+    return pb.TrainingPlan(**{name.lower(): value for name, value in asdict(plan).items()})
 
 
 def evaluation_of(request: pb.SubmitEvaluationRequest, config: CoordinatorConfig) -> Evaluation:

@@ -34,6 +34,7 @@ from raflora.worker.agent.personalization.history import (
     record_best,
     record_result,
 )
+from raflora.worker.agent.personalization.missed_rounds import note_missed_rounds
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.site_model import site_model
 from raflora.worker.model_record import record_in
@@ -64,6 +65,8 @@ class SiteCopy:
         name = f"the federation's {'best' if polled.best else 'last'} adapter"
         name += "" if result.round is None else f" (round {result.round})"
         try:
+            examples = self._loaded.batched_examples or self._loaded.num_examples
+            await asyncio.to_thread(note_missed_rounds, context.config, polled.result or result, examples)
             if will_personalize and wants_answer_page(context) and polled.result and polled.result != result:
                 await self._fetch_last(polled.result)
             # In the caches, an earlier round would displace the last one, which personalization and audits read.

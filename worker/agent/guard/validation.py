@@ -105,7 +105,7 @@ def check_task(task: Task) -> None:
     if task.kind is TaskKind.TRAIN:
         check_plan(task.plan, f"round {task.round}:")
     elif task.kind is TaskKind.EVALUATE:
-        _check_evaluation(task.evaluation, f"round {task.round}:")
+        check_evaluation(task.evaluation, f"round {task.round}:")
 
 
 def check_result(result: FinalAdapter) -> None:
@@ -166,7 +166,8 @@ def _check_recipe(plan: TrainingPlan, whose: str) -> None:
         raise _invalid(f"{whose} skew_factor", plan.skew_factor, f"0, or {plan.recipe.min_skew_factor:g} to 1")
 
 
-def _check_evaluation(plan: EvaluationPlan, whose: str) -> None:
+def check_evaluation(plan: EvaluationPlan, whose: str) -> None:
+    """Raise InvalidRequest unless the plan can be passed to the trainer."""
     if plan.method not in (*METHODS, *REQUESTED):
         raise _invalid(f"{whose} evaluation method", plan.method, ", ".join(METHODS))
     if plan.match not in MATCHES:

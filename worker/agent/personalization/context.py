@@ -64,7 +64,7 @@ class PersonalizationContext:
 
     def _located(self, received: ReceivedAdapter | None, slices: str, remainders: str) -> Evaluate:
         folder = self.config.state_dir.absolute()
-        if received is None or not self.past.plans:
+        if received is None or not self.past.all_plans:
             raise ConfigError(f"state_dir: {folder}: its worker has trained no round yet; retry after the first one")
         if not file_of(folder / slices, received.adapter.digest).exists():
             raise ConfigError(f"state_dir: {folder}: the federation's last adapter is missing; start the worker again")
@@ -90,7 +90,7 @@ class PersonalizationContext:
     def last_legs(self) -> Sequence[Stage]:
         """The stages of local fine-tuning. A custom script can train only in rounds."""
         if self.past.is_of_own_code:
-            return fine_tuning_rounds(self.past.plans)
+            return fine_tuning_rounds(self.past.all_plans)
         return [fine_tuning_stage(self.past.rounds)]
 
     @property
@@ -130,8 +130,9 @@ class PersonalizationContext:
 
     @property
     def seconds_per_step(self) -> float:
-        """The mean duration of a step in the federation's rounds."""
-        return sum(self.past.seconds.values()) / max(1, sum(self.steps_in(self.legs_alone)))
+        """The mean duration of a step in the federation's rounds, or 0 if the site has trained none."""
+        steps = self.steps_in([Stage(plan) for plan in self.past.plans.values()])
+        return sum(self.past.seconds.values()) / max(1, sum(steps))
 
     def alone_on_its_way(self, lora_rank: int, scaling: float) -> ResumableRun:
         """Return the resumable run of the local-only baseline."""

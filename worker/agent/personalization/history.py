@@ -67,18 +67,24 @@ class TrainingHistory:
     spared: str | None = None  # the split that no round trained on, as `held_out` describes it; "" if none is known
     evaluation: EvaluationPlan = field(default_factory=EvaluationPlan)  # how the federation last evaluated
     best: ReceivedAdapter | None = None  # in BEST, if the federation has finished and its best round is not the last
+    missed: Mapping[int, TrainingPlan] = field(default_factory=dict)  # as `plans`; see missed_rounds.py
+
+    @property
+    def all_plans(self) -> Mapping[int, TrainingPlan]:
+        """The plans by which the site personalizes."""
+        return {**self.missed, **self.plans}
 
     @property
     def has_local_pass(self) -> bool:
         """Whether the site personalizes by local_pass/plan.py."""
-        if not self.plans or self.settings.trainer.script:
+        if not self.all_plans or self.settings.trainer.script:
             return False
-        return has_local_pass(self.federation.load.order.task, self.plans[max(self.plans)].recipe)
+        return has_local_pass(self.federation.load.order.task, self.all_plans[max(self.all_plans)].recipe)
 
     @property
     def last_round(self) -> int:
         """The federation's last round as far as the site knows, which it may have skipped."""
-        return max([*self.plans, (self.newest and self.newest.round) or 0])
+        return max([*self.all_plans, (self.newest and self.newest.round) or 0])
 
     @property
     def start_round(self) -> int:
@@ -94,7 +100,7 @@ class TrainingHistory:
     @property
     def freezes_head(self) -> bool:
         """Whether the global adapter's head was computed in closed form, and must therefore not be trained."""
-        return bool(self.plans) and self.plans[max(self.plans)].freezes_head
+        return bool(self.all_plans) and self.all_plans[max(self.all_plans)].freezes_head
 
     @property
     def settings(self) -> WorkerConfig:
@@ -110,7 +116,7 @@ class TrainingHistory:
     def whole_rounds(self) -> Mapping[int, TrainingPlan]:
         """The plans by round, with short rounds joined. Alone, a site gains nothing from restarting its optimizer."""
         joined: list[tuple[int, TrainingPlan]] = []
-        for number, plan in sorted(self.plans.items(), reverse=True):  # fine-tuning counts the last ones
+        for number, plan in sorted(self.all_plans.items(), reverse=True):  # fine-tuning counts the last ones
             is_short = 0 < plan.local_epochs < 1 and not self.is_of_own_code
             if is_short and joined and 0 < joined[-1][1].local_epochs <= 1 - plan.local_epochs / 2:
                 _, later = joined.pop()
@@ -168,6 +174,12 @@ def record_best(state_dir: Path, result: FinalAdapter | None) -> None:
     """Record the adapter in BEST, from which a local pass starts, or that there is none."""
     if (past := read_history(state_dir)) is not None:
         _write(state_dir, replace(past, best=ReceivedAdapter.of(result) if result else None))
+
+
+def record_missed(state_dir: Path, plans: Mapping[int, TrainingPlan], evaluation: EvaluationPlan) -> None:
+    """Record the plans of the rounds before the site joined."""
+    if (past := read_history(state_dir)) is not None:
+        _write(state_dir, replace(past, missed=plans, evaluation=evaluation))
 
 
 def record_task(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.0) -> None:

@@ -219,7 +219,7 @@ class PersonalizationScheduler:
     async def _context(self, loaded: Loaded) -> PersonalizationContext | None:
         """Return the personalization context, or None if this site has trained no round."""
         known = await asyncio.to_thread(history.read_history, self._worker.config.state_dir)
-        if known is None or not known.plans:
+        if known is None or not known.all_plans:
             return None
         if self._has_new_opt_outs():
             log.info("the list of opt-outs has changed; loading the data again")

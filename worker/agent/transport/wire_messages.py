@@ -106,7 +106,9 @@ def result_of(answer: pb.PollTaskResponse, which: Literal["result", "best"] = "r
     result = getattr(answer, which)
     remainder = _blob_of(result.remainder) if result.HasField("remainder") else None
     number = result.round if result.HasField("round") else None
-    return FinalAdapter(_blob_of(result.adapter), remainder, result.lora_rank, result.scaling, number)
+    plan = _plan_of(result.plan) if result.HasField("plan") else None
+    evaluation = _evaluation_plan_of(result.evaluation)
+    return FinalAdapter(_blob_of(result.adapter), remainder, result.lora_rank, result.scaling, number, plan, evaluation)
 
 
 def join_result_of(answer: pb.JoinResponse) -> JoinResult:
@@ -211,17 +213,10 @@ def task_of(task: pb.Task) -> Task:
         lora_rank=task.lora_rank,
         scaling=task.scaling,
         adapter=_blob_of(task.adapter),
-        plan=TrainingPlan(**{field.name: getattr(task.plan, field.name.lower()) for field in fields(TrainingPlan)}),
+        plan=_plan_of(task.plan),
         manifest_digest=task.manifest_digest,
         num_rounds=task.num_rounds,
-        evaluation=EvaluationPlan(
-            method=task.evaluation.method or "loss",
-            max_new_tokens=task.evaluation.max_new_tokens,
-            match=task.evaluation.match or "exact",
-            max_examples=task.evaluation.max_examples,
-            metric=task.evaluation.metric,
-            answer_metric=task.evaluation.answer_metric,
-        ),
+        evaluation=_evaluation_plan_of(task.evaluation),
         remainder=_blob_of(task.remainder) if task.HasField("remainder") else None,
         masked=_masked(task.masked) if task.HasField("masked") else None,
         max_change=task.max_change,
@@ -295,3 +290,18 @@ def outcome_of(outcome: pb.SubmitOutcome) -> Outcome:
     if outcome not in _OUTCOMES:
         raise InvalidRequest(f"submission: outcome {outcome} is unknown to this version")
     return _OUTCOMES[outcome]
+
+
+def _plan_of(plan: pb.TrainingPlan) -> TrainingPlan:
+    return TrainingPlan(**{field.name: getattr(plan, field.name.lower()) for field in fields(TrainingPlan)})
+
+
+def _evaluation_plan_of(plan: pb.EvaluationPlan) -> EvaluationPlan:
+    return EvaluationPlan(
+        method=plan.method or "loss",
+        max_new_tokens=plan.max_new_tokens,
+        match=plan.match or "exact",
+        max_examples=plan.max_examples,
+        metric=plan.metric,
+        answer_metric=plan.answer_metric,
+    )

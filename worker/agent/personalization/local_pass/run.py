@@ -36,6 +36,8 @@ from raflora.worker.agent.personalization.selection import too_few_to_compare
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.trainer_protocol import TEST, UNDIVIDED, VALIDATION, Evaluate, Evaluated
 
+_NO_SPEED = "This site has trained no round, so its speed is unknown, and max_personalization_seconds cannot apply."
+
 
 class LocalPass:
     """One personalization of one global adapter."""
@@ -65,7 +67,9 @@ class LocalPass:
     async def _run(self) -> Gain:
         own, alone = self._stages()
         is_cut = self._compares and alone is None
-        if self._model is None:
+        if not self._context.past.plans:
+            self._progress.answer(_NO_SPEED)
+        elif self._model is None:
             self._progress.answer(report.time_sentence(own, alone, self._context.seconds_per_step, is_cut=is_cut))
         choice = await self._personalize(own)
         if self._context.output.name == HOME:
