@@ -81,7 +81,7 @@ def chat(
     for note in (*export.notes, *inference.notes):
         _note(f"warning: {plain(note)}")
     if export.origin.defaults.varying and not system:
-        _note(f"warning: {plain(varying_note(export.origin))} (--system)")
+        _note(f"warning: {plain(varying_note(export.origin))}{' (--system)' * bool(export.config.chat)}")
     model = inference.chat(system, variables)
     conversation = _Conversation(
         model,

@@ -68,6 +68,7 @@ from raflora.common.tasks import task_spec
 from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
+from raflora.worker.agent.personalization.site_model import site_model
 from raflora.worker.config import ModelConfig, WorkerConfig
 from raflora.worker.data.loading import read_first
 from raflora.worker.data.records.conversations import PROMPT_RESPONSE, TEXT, format_of, is_chat
@@ -520,15 +521,18 @@ def _digest_of_file(path: Path) -> str:
 
 def _with_prompt_format(origin: Origin, worker: Path) -> Origin:
     """Return the record with the prompt format of the site with this settings file."""
+    settings = settings_of(WorkerConfig, worker, environ={})
+    own = site_model(settings.state_dir)
+    defaults = (own.record if own and own.record.manifest_digest == origin.manifest_digest else origin).defaults
     if task_spec(origin.task).is_vision_language:  # which has one format
-        system = settings_of(WorkerConfig, worker, environ={}).data.system_message
-        return replace(origin, asked=origin.asked and replace(origin.asked, system_message=system))
+        system = settings.data.system_message
+        return replace(origin, asked=origin.asked and replace(origin.asked, system_message=system, defaults=defaults))
     used = origin.preprocessing
     asked = read_prompt_format(worker, None if used is None else origin.asked, origin.preprocessing_differs)
     if used is not None and asked != origin.asked:
         template = "" if asked.chat else asked.prompt_template
         used = replace(used, prompt_format=CHAT if asked.chat else TEMPLATE, prompt_template=template)
-    return replace(origin, asked=replace(asked, defaults=origin.defaults), preprocessing=used)
+    return replace(origin, asked=replace(asked, defaults=defaults), preprocessing=used)
 
 
 def read_prompt_format(

@@ -52,7 +52,7 @@ def loading_lines(origin: Origin, place: ModelLocation) -> list[str]:
         *(_merged_lines if place.merged else _adapter_lines)(origin, place),
         *_language_lines(origin),
         *encoding_lines(origin),
-        *_decoding_lines(origin),
+        *_decoding_lines(origin, "model" if place.merged else "base"),
     ]
 
 
@@ -66,11 +66,14 @@ def _language_lines(origin: Origin) -> Iterator[str]:
         yield "model.generation_config.update(**start)"
 
 
-def _decoding_lines(origin: Origin) -> Iterator[str]:
+def _decoding_lines(origin: Origin, owner: str) -> Iterator[str]:
     """Yield what a user must know to read the model's output, where it is not a class."""
     spec = task_spec(origin.task)
     if spec.is_language_model:
-        yield f"model.generation_config.max_new_tokens = {origin.defaults.max_new_tokens}"
+        options = f"do_sample=False, max_new_tokens={origin.defaults.max_new_tokens}"
+        yield "from transformers import GenerationConfig  # greedy, without the base model's sampling and penalties"
+        yield "ids = {k: v for k, v in model.generation_config.to_dict().items() if k.endswith('token_id')}"
+        yield f"{owner}.generation_config = GenerationConfig({options}, **ids)"
     if spec.target is Target.LABEL_SET:
         yield f"# model(**{_inputs(origin)}).logits.sigmoid() holds each label's probability; a label applies above 0.5"
     if spec.target is Target.NUMBER:
@@ -95,12 +98,10 @@ def _inputs(origin: Origin) -> str:
     return f"encode({record})" if used else f"{_variable_of(spec.processor)}({record}, return_tensors='pt')"
 
 
-def _generation_lines(origin: Origin) -> Iterator[str]:
-    """Yield the decoding of training. By its own settings, a base model may sample, and run past the answer."""
-    if task_spec(origin.task).is_language_model:
-        ends = list(origin.answer_ends.values()) or "base.generation_config.eos_token_id"
-        yield "from transformers import GenerationConfig"
-        yield f"base.generation_config = GenerationConfig(do_sample=False, eos_token_id={ends})"
+def _stop_token_lines(origin: Origin) -> Iterator[str]:
+    """Yield the line that sets the stop tokens. With its default EOS token, a base model may run past the answer."""
+    if origin.answer_ends:
+        yield f"base.generation_config.eos_token_id = {list(origin.answer_ends.values())}"
 
 
 def _merged_lines(origin: Origin, place: ModelLocation) -> list[str]:
@@ -147,7 +148,7 @@ def _adapter_lines(origin: Origin, place: ModelLocation) -> list[str]:
     labels = f", num_labels={len(origin.labels)}, ignore_mismatched_sizes=True" if trained else ""
     lines += [
         f"base = {loader}.from_pretrained({base}{labels}{_dtype_argument(origin)})",
-        *_generation_lines(origin),
+        *_stop_token_lines(origin),
         f"model = PeftModel.from_pretrained(base, {plain(place.where)!r})",
     ]
     if spec.processor:

@@ -162,6 +162,7 @@ async def check_other_test_splits(config: WorkerConfig, capsys: pytest.CaptureFi
         f'[model]\npath = "{site}"\n'
         f'[data]\ntrain = "{config.data.train}"\ntest = "{config.data.test}"\n'
     )
+    model = {path.name: path.read_bytes() for path in (config.state_dir / "home").iterdir()}
     capsys.readouterr()
     for records in ("test", "more"):
         await personalize(config=settings, set_=(f"data.test={site / records}.jsonl",), format="json")
@@ -170,9 +171,11 @@ async def check_other_test_splits(config: WorkerConfig, capsys: pytest.CaptureFi
     kept = PeftModel.from_pretrained(ViTForImageClassification.from_pretrained(site), told["folder"]).eval()
     assert told[told["kept"]] == right_share(kept, side_images(60, 2))
     assert times_in(config.state_dir / history.WORK) == made
-    # Training records are not a valid test split, so the previous result is returned with a note.
+    assert {path.name: path.read_bytes() for path in (config.state_dir / "home").iterdir()} == model
+    stored = json.loads(model["gain.json"])
+    # Training records are not a valid test split, so the stored result is returned with a note.
     held_out = await request_personalization(config.state_dir, data=config.data.model_copy(update={"test": None}))
-    assert held_out.sentence.startswith(f"{told['sentence']} Your settings now hold out different records")
+    assert held_out.sentence.startswith(f"{stored['sentence']} Your settings now hold out different records")
 
 
 def times_in(folder: Path) -> dict[Path, int]:

@@ -141,7 +141,13 @@ def test_a_request_uses_the_prompt_format_of_the_training(
     for line, model in ((beside, "sums"), (merged, "/tmp/sums")):
         _, address, *_, said = shlex.split(line)
         assert address == f"http://localhost:8000/v1/{path}"
-        assert json.loads(said) == {"model": model, **question, "max_tokens": 32}
+        assert json.loads(said) == {
+            "model": model,
+            **question,
+            "temperature": 0,
+            "repetition_penalty": 1,
+            "max_tokens": 256,
+        }
     assert bool(unknown_request(replace(LLAMA, asked=asked))) is (asked is None)
 
 

@@ -206,3 +206,18 @@ def test_a_constant_model_does_not_beat_the_baseline_of_a_noised_sum(kind):
     references = texts(KINDS[kind][0], "latin")
     found = scores_from(bounded_totals([AnsweredRecord((one,), references[0]) for one in references]), 0.0)[0]
     assert found.baseline >= found.after.value > 0
+
+
+@pytest.mark.parametrize("totals", [exact_totals, bounded_totals])
+def test_a_conversation_counts_once_with_the_mean_of_its_answers(totals):
+    calls = (AnsweredRecord(("ward",), "meal"),) * 3
+    found = scores_from(totals([AnsweredRecord(("rest",), "rest", earlier=calls), AnsweredRecord(("ward",), "ward")]))[
+        0
+    ]
+    assert (found.num_records, found.after.value, found.baseline) == (2, (1 / 4 + 1) / 2, (3 / 4 + 1) / 2)
+
+
+def test_a_long_conversation_moves_a_noised_sum_no_further_than_one_answer():
+    one = AnsweredRecord(("rest",), "rest", "rest")
+    long = AnsweredRecord(("rest",), "rest", "rest", (one,) * 50)
+    assert bounded_totals([one, long]) == pytest.approx(bounded_totals([one, one]))
