@@ -89,6 +89,7 @@ class Load:
     keeps_holdout: bool = False  # `data.test` comes in addition, so the held-out records must still not be trained on
     batch_size: int = 0  # of the coming rounds, for Loaded.batched_examples; 0: not known
     lists_token_layers: bool = False  # request Loaded.token_layers
+    answer_ends: Mapping[str, int] = field(default_factory=dict)  # of the site's model, in place of the checkpoint's
 
 
 @dataclass(frozen=True)

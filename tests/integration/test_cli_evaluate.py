@@ -263,7 +263,7 @@ def test_a_folder_that_is_not_an_adapter_names_the_missing_file(
 @pytest.mark.parametrize(
     ("changes", "flags", "sentence"),
     [
-        ({"base_model": "/far/away"}, (), "was trained on '/far/away', which is not a local folder or a Hub ID"),
+        ({"base_model": "/far/away"}, (), "was trained on '/far/away', which is neither a local folder nor a Hub ID"),
         (
             {"task": "image-classification"},
             (),

@@ -36,6 +36,7 @@ ANSWERS = ["x", "y", "x"]
 SETTINGS = (
     *("rounds.num_rounds=1", "rounds.min_clients=1", "rounds.quorum=1", "adapter.global_rank=8"),
     *("training.local_steps=40", "training.learning_rate=3e-3", "evaluation.scored_answers=0"),
+    "training.batch_size=4",
     "evaluation.min_delta=99",  # no later round beats the first
 )
 
@@ -84,7 +85,7 @@ def finished(tmp_path_factory):
     with chdir(folder):
         base = save_published(Path("models/base"), "llama", initializer_range=0.2)
         (base / "chat_template.jinja").write_text(TEMPLATE)
-        write_records("train.jsonl", range(48))
+        write_records("train.jsonl", range(16))
         write_records("test.jsonl", range(100, 109))
         run("init", "fed", "--model", "models/base", "--name=localhost", f"--port={free_port()}")
         asyncio.run(federate())
@@ -189,11 +190,12 @@ def test_changed_sources_are_named_and_the_model_stays_until_its_successor_is_co
     Path("site/a/home/notes.txt").write_text("approved")
     model = files_of("site/a/home")
     assert "changes" not in as_json("personalize", "site/a")
-    write_records("site/train.jsonl", range(64))
+    write_records("site/train.jsonl", range(20))
     settings = Path("site/a.toml")
     settings.write_text(settings.read_text().replace("[data]", '[data]\nsystem_message = "Hi."'))
     assert as_json("personalize", "site/a")["changes"] == ["the training data", "data.system_message"]
     assert "--again" in run("export", "out", "--from", "site/a")[1]
+    change_the_base_folder()
     obstacle = Path("site/a/.home-next")
     obstacle.touch()  # the new model is trained, but cannot be written
     with pytest.raises(FileExistsError):
@@ -203,6 +205,7 @@ def test_changed_sources_are_named_and_the_model_stays_until_its_successor_is_co
     assert "changes" not in as_json("personalize", "site/a", "--again")
     new = files_of("site/a/home")
     assert json.loads(new["raflora.json"])["asked"]["system_message"] == "Hi."
+    assert json.loads(new["raflora.json"])["answer_ends"] == json.loads(model["raflora.json"])["answer_ends"]
     assert new["notes.txt"] == b"approved"
 
 

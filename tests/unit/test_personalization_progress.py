@@ -92,22 +92,22 @@ def test_a_reason_is_given_for_each_site_without_a_gain(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("base_model", ["", "org/base"])
-def test_the_card_names_a_base_model_only_if_it_is_known(tmp_path: Path, base_model: str) -> None:
+def test_the_card_names_a_base_model_only_if_it_is_known(base_model: str) -> None:
     order = ModelOrder("custom", (), (), (), 4, 7)
     made = ExportContents(
         Adapter_({"q": Factors(np.ones((2, 3)), np.ones((3, 2)))}, {}), 1.0, Adapter.HOME, base_model, "", ""
     )
-    card = _card(tmp_path, made, TrainingHistory(Federation(Load("{}", order), "f" * 64, "float32", 4)))
+    card = _card(made, TrainingHistory(Federation(Load("{}", order), "f" * 64, "float32", 4)))
     assert (card.count("base model"), card.count("--model")) == ((1, 1) if base_model else (0, 0))
     assert "''" not in card
 
 
 @pytest.mark.parametrize(("global_rank", "words"), [(2, "has its full rank"), (4, "is truncated to rank 2")])
-def test_the_card_says_whether_a_copy_is_whole(tmp_path: Path, global_rank: int, words: str) -> None:
+def test_the_card_says_whether_a_copy_is_whole(global_rank: int, words: str) -> None:
     adapter = Adapter_({"q": Factors(np.ones((2, 3)), np.ones((3, 2)))}, {})
     federation = Federation(Load("{}", ModelOrder("custom", (), (), (), 2, 7)), "f" * 64, "float32", global_rank)
     made = ExportContents(adapter, 1.0, Adapter.TOGETHER, "", "", "")
-    assert words in _card(tmp_path, made, TrainingHistory(federation))
+    assert words in _card(made, TrainingHistory(federation))
 
 
 def test_the_gains_table_names_the_kept_adapter(capsys: pytest.CaptureFixture[str]) -> None:

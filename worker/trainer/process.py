@@ -286,7 +286,7 @@ class _Trainer:
             num_groups=data.count_units(per_person=True),
             batched_examples=self._batched_examples(self._session, request.batch_size) if request.batch_size else 0,
             token_layers=token_layers,
-            prompting=_prompting_of(self._session),
+            prompting=_pin_prompting(self._session, request),
         )
 
     def _batched_examples(self, session: _Session, batch_size: int) -> int:
@@ -695,14 +695,17 @@ class _Trainer:
         return self._session
 
 
-def _prompting_of(session: _Session) -> Prompting | None:
+def _pin_prompting(session: _Session, request: Load) -> Prompting | None:
+    """Return how a language model is asked, and make its answers end at any recorded stop tokens."""
     if not task_spec(task := session.model.task.name).is_language_model:
         return None
     from raflora.worker.prediction.pinning import pinned  # noqa: PLC0415
 
+    if request.answer_ends:
+        session.model.base.generation_config.eos_token_id = list(request.answer_ends.values())
     data = session.data
     asked = prompt_format_of(data.preprocessing, session.config.data.system_message, data.prompt_defaults)
-    return pinned(Prompting(asked=asked), session.model.folder, task)
+    return pinned(Prompting(asked=asked, answer_ends=request.answer_ends), session.model.folder, task)
 
 
 def _tried_for_privacy(config: WorkerConfig, model: "AdaptedModel", order: ModelOrder) -> WorkerConfig:

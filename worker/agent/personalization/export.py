@@ -142,8 +142,9 @@ def _sharing_note(made: ExportContents, global_rank: int) -> str:
 
 
 def _card(made: ExportContents, past: TrainingHistory) -> str:
+    base = shlex.quote(printable(made.base_model))
     # A custom script's model may have no name or path.
-    line = f"    base model  {shlex.quote(printable(made.base_model))}\n" if made.base_model else ""
+    line, option = (f"    base model  {base}\n", f" --model {base}") if made.base_model else ("", "")
     return f"""\
 ---
 library_name: peft
@@ -165,5 +166,5 @@ This is {_method(made, past)}. {_sharing_note(made, past.federation.global_rank)
 
 This command shows how to load the adapter and writes a copy for other software (`--merged`, `--for vllm`):
 
-    raflora export --from THIS-FOLDER NEW-FOLDER
+    raflora export --from THIS-FOLDER{option} NEW-FOLDER
 """

@@ -103,11 +103,11 @@ def changes_since(model: SiteModel, current: DataConfig | None = None) -> list[s
 
 
 async def load_as_trained(trainer: TrainerProcess, load: Load, config: WorkerConfig) -> Loaded:
-    """Load the base model with the chat template of the site's model. Raises ConfigError if it has other weights."""
+    """Load the base model as the site's model has recorded it. Raises ConfigError if it has other weights."""
     if (model := site_model(config.state_dir)) is None or config.trainer.script:
         return await trainer.load(load)
     order = replace(load.order, chat_template=model.record.chat_template or load.order.chat_template)
-    loaded = await trainer.load(replace(load, order=order))
+    loaded = await trainer.load(replace(load, order=order, answer_ends=model.record.answer_ends))
     if loaded.base_model_digest != model.record.base_model_digest:
         raise ConfigError(
             f"model.path: the weights of {config.model.path} have changed: their digest is {loaded.base_model_digest}, "
