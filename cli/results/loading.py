@@ -52,7 +52,7 @@ def loading_lines(origin: Origin, place: ModelLocation) -> list[str]:
         *(_merged_lines if place.merged else _adapter_lines)(origin, place),
         *_language_lines(origin),
         *encoding_lines(origin),
-        *_decoding_lines(origin),
+        *_decoding_lines(origin, "model" if place.merged else "base"),
     ]
 
 
@@ -66,9 +66,14 @@ def _language_lines(origin: Origin) -> Iterator[str]:
         yield "model.generation_config.update(**start)"
 
 
-def _decoding_lines(origin: Origin) -> Iterator[str]:
-    """Yield what a user must know to read the model's output, where it is not a class or a continued text."""
+def _decoding_lines(origin: Origin, owner: str) -> Iterator[str]:
+    """Yield what a user must know to read the model's output, where it is not a class."""
     spec = task_spec(origin.task)
+    if spec.is_language_model:
+        options = f"do_sample=False, max_new_tokens={origin.defaults.max_new_tokens}"
+        yield "from transformers import GenerationConfig  # greedy, without the base model's sampling and penalties"
+        yield "ids = {k: v for k, v in model.generation_config.to_dict().items() if k.endswith('token_id')}"
+        yield f"{owner}.generation_config = GenerationConfig({options}, **ids)"
     if spec.target is Target.LABEL_SET:
         yield f"# model(**{_inputs(origin)}).logits.sigmoid() holds each label's probability; a label applies above 0.5"
     if spec.target is Target.NUMBER:
@@ -113,8 +118,8 @@ def _merged_lines(origin: Origin, place: ModelLocation) -> list[str]:
 
 
 def _dtype_argument(origin: Origin) -> str:
-    """The snippet loads on the CPU, where `raflora predict` uses float32. Rounding changes answers about images."""
-    return ", dtype='float32'" if task_spec(origin.task).is_vision_language else ""
+    """The snippet loads on the CPU, where `raflora predict` uses float32. Rounding changes answers."""
+    return ", dtype='float32'" if task_spec(origin.task).is_language_model else ""
 
 
 def _auto_class(origin: Origin) -> str:

@@ -12,7 +12,7 @@ from origins import ORIGIN
 
 from raflora.cli.results.export import read_prompt_format
 from raflora.cli.results.loading import ModelLocation, loading_lines
-from raflora.cli.results.origin import Origin, PromptFormat, read_origin, write_origin
+from raflora.cli.results.origin import Origin, read_origin
 from raflora.cli.results.vllm import (
     ACCEPTED_RANKS,
     Server,
@@ -29,7 +29,9 @@ from raflora.cli.support.errors import Failed
 from raflora.common.errors import AdapterMismatch, ConfigError
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.worker.model_record import write_origin
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE, lora_alpha_of, read_peft_folder, write_peft_folder
+from raflora.worker.prompting import PromptFormat
 
 ADAPTER = Adapter(
     {"q_proj": Factors(np.array([[1.0, 2.0], [3.0, 4.0]], np.float32), np.array([[5.0, 6.0]], np.float32))},
@@ -139,7 +141,13 @@ def test_a_request_uses_the_prompt_format_of_the_training(
     for line, model in ((beside, "sums"), (merged, "/tmp/sums")):
         _, address, *_, said = shlex.split(line)
         assert address == f"http://localhost:8000/v1/{path}"
-        assert json.loads(said) == {"model": model, **question, "max_tokens": 32}
+        assert json.loads(said) == {
+            "model": model,
+            **question,
+            "temperature": 0,
+            "repetition_penalty": 1,
+            "max_tokens": 256,
+        }
     assert bool(unknown_request(replace(LLAMA, asked=asked))) is (asked is None)
 
 

@@ -6,6 +6,7 @@ Both stay in the state folder. A failure is only logged.
 import asyncio
 import shlex
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import structlog
@@ -33,7 +34,10 @@ from raflora.worker.agent.personalization.history import (
     record_best,
     record_result,
 )
+from raflora.worker.agent.personalization.missed_rounds import note_missed_rounds
 from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.personalization.site_model import site_model
+from raflora.worker.model_record import record_in
 from raflora.worker.trainer_protocol import Evaluate, Load, Loaded
 
 _OWN_ADAPTERS = {Kept.HOME: "this site's personalized adapter", Kept.ALONE: "this site's local-only adapter"}
@@ -61,6 +65,8 @@ class SiteCopy:
         name = f"the federation's {'best' if polled.best else 'last'} adapter"
         name += "" if result.round is None else f" (round {result.round})"
         try:
+            examples = self._loaded.batched_examples or self._loaded.num_examples
+            await asyncio.to_thread(note_missed_rounds, context.config, polled.result or result, examples)
             if will_personalize and wants_answer_page(context) and polled.result and polled.result != result:
                 await self._fetch_last(polled.result)
             # In the caches, an earlier round would displace the last one, which personalization and audits read.
@@ -74,11 +80,11 @@ class SiteCopy:
             self._usage = _usage(name, self._task, folder)
             past = await asyncio.to_thread(read_history, context.config.state_dir)
             has_pass = past is not None and past.has_local_pass
-            if has_pass:
-                await asyncio.to_thread(record_best, context.config.state_dir, None if is_last else result)
+            is_start = not is_last and (has_pass or await asyncio.to_thread(self._is_start, result, past))
+            await asyncio.to_thread(record_best, context.config.state_dir, result if is_start else None)
             if not (has_pass and will_personalize):  # the pass comes first, and its page has all adapters
                 await write_answer_page(context, given, name, opt_outs)
-            if is_last or not has_pass:
+            if not is_start:
                 await asyncio.to_thread(shutil.rmtree, download, ignore_errors=True)
         except (RafloraError, OSError) as error:
             log.warning(_NO_COPY, why=str(error))
@@ -98,6 +104,13 @@ class SiteCopy:
                 )
             )
 
+    def _is_start(self, best: FinalAdapter, past: TrainingHistory | None) -> bool:
+        """Return whether the site's model was made from this adapter, or the site has no other to make one from."""
+        model = site_model(self._context.config.state_dir)
+        if model and model.sources:
+            return best.adapter.digest.startswith(model.sources.global_adapter)
+        return past is not None and past.newest is None
+
     async def _fetch_last(self, last: FinalAdapter) -> None:
         """Cache the adapter for personalization, since the coordinator may stop while the page is written."""
         await fetch_result(self._context, self._terms, last)
@@ -114,6 +127,7 @@ class SiteCopy:
             base_model_digest=loaded.base_model_digest,
             sentence=f"A copy of {name}, as this site received it.",
             preprocessing=loaded.preprocessing,
+            prompting=loaded.prompting,
             title="Global adapter",
             round=result.round if (result := polled.best or polled.result) else None,
             last_round=polled.result.round if polled.result else None,
@@ -121,6 +135,10 @@ class SiteCopy:
         federation = Federation(load, terms.manifest_digest, terms.wire_dtype.value, terms.global_rank)
         past = read_history(self._context.config.state_dir) or TrainingHistory(federation)  # an evaluator has none
         folder = _claim_folder(self._context.config.state_dir, terms.manifest_digest)
+        if (earlier := record_in(folder)) and earlier.round == contents.round and past.plans:
+            # The settings or the base model's folder may have changed since this adapter was trained.
+            contents = replace(contents, preprocessing=earlier.preprocessing or loaded.preprocessing)
+            contents = replace(contents, prompting=earlier) if earlier.answer_ends else contents
         write_personalized(folder, contents, past)
         return folder
 

@@ -14,11 +14,12 @@ from raflora.worker.data.records.conversations import (
     Instruction,
     PlainText,
     check_language_settings,
-    read_record,
 )
+from raflora.worker.data.records.prompt_defaults import read_with_defaults
 from raflora.worker.data.records.turns import ASSISTANT
 from raflora.worker.prediction.model import InferenceModel
 from raflora.worker.prediction.tally import AnswerTally
+from raflora.worker.prompting import DEFAULT_NEW_TOKENS, PromptDefaults
 from raflora.worker.readers.rows import Row, is_null, parse_literal
 from raflora.worker.scoring.totals import AnsweredRecord
 from raflora.worker.trainer.measuring.generation import (
@@ -28,12 +29,13 @@ from raflora.worker.trainer.measuring.generation import (
     PromptedAnswer,
     generate_answers,
 )
+from raflora.worker.trainer.tasks.language.earlier_answers import EarlierAnswer, earlier_answers
 from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
+from raflora.worker.trainer.tasks.language.replies import Answer
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.task import longest_input
 
-DEFAULT_NEW_TOKENS = 256
 _OPEN = "?"  # stands in for the answer, because the training code reads only answered records
 _INPUTS = {PROMPT_RESPONSE: "prompt_column", MESSAGES: "messages_column", TEXT: "text_column"}
 
@@ -41,11 +43,14 @@ _INPUTS = {PROMPT_RESPONSE: "prompt_column", MESSAGES: "messages_column", TEXT: 
 class AnswerRecords:
     """The checks of a language model's records, which need the tokenizer but no weights."""
 
-    def __init__(self, tokens: Tokens, config: DataConfig, *, continues_text: bool) -> None:
+    def __init__(
+        self, tokens: Tokens, config: DataConfig, *, continues_text: bool, defaults: PromptDefaults | None = None
+    ) -> None:
         """With `continues_text`, the model may have been trained on plain text, so a text column is a valid input."""
         check_language_settings(config)
         self.tokens = tokens
         self.config = config
+        self.defaults = defaults or PromptDefaults()
         self._formats = (MESSAGES, PROMPT_RESPONSE, TEXT) if continues_text else (MESSAGES, PROMPT_RESPONSE)
 
     def inputs(self, row: Row) -> Sequence[str]:
@@ -64,6 +69,11 @@ class AnswerRecords:
     def prompt(self, row: Row) -> Sequence[int]:
         """Return the tokens before the answer. Raises DataError."""
         return self.tokens.of_prompt(self._record(row)[0], row.where)
+
+    def earlier_answers(self, row: Row) -> list[EarlierAnswer]:
+        """Return the other answers of a conversation that has a reference. Raises DataError."""
+        record, is_answered = self._record(row)
+        return earlier_answers(self.tokens, record, row.where) if is_answered else []
 
     def question(self, text: str) -> str:
         """Return what a person typed as the text of a user's turn."""
@@ -101,21 +111,26 @@ class AnswerRecords:
         values = row.values
         if kind == MESSAGES and isinstance(turns := parse_literal(row[config.messages_column]), list) and turns:
             added = {config.messages_column: [*turns, {"role": ASSISTANT, "content": _OPEN}]}
-            asked = read_record(replace(row, values={**values, **added}), config, kind)
+            asked = read_with_defaults(replace(row, values={**values, **added}), config, kind, self.defaults)
             if isinstance(asked, Conversation) and all(turn.role != ASSISTANT for turn in asked.messages[-2:-1]):
                 return asked, False
         is_choice = not is_null(values.get(config.choices_column)) and not is_null(values.get(config.answer_column))
         is_open = kind == PROMPT_RESPONSE and is_null(values.get(config.response_column)) and not is_choice
-        record = read_record(
-            replace(row, values={**values, config.response_column: _OPEN}) if is_open else row, config, kind
+        record = read_with_defaults(
+            replace(row, values={**values, config.response_column: _OPEN}) if is_open else row,
+            config,
+            kind,
+            self.defaults,
         )
         return (Instruction(record.text, _OPEN), False) if isinstance(record, PlainText) else (record, not is_open)
 
 
-def decoding_options(model: LanguageModel, tokens: Tokens, max_new_tokens: int | None) -> DecodingOptions:
+def decoding_options(
+    model: LanguageModel, tokens: Tokens, max_new_tokens: int | None, *, usual: int = DEFAULT_NEW_TOKENS
+) -> DecodingOptions:
     """Return where answers end. Raises ConfigError if they would leave no room for a prompt."""
     longest = longest_input(model.base)
-    most = max_new_tokens or min(DEFAULT_NEW_TOKENS, longest // 2)
+    most = max_new_tokens or min(usual, longest // 2)
     if most >= longest:
         raise ConfigError(f"max_new_tokens {most}: this model handles at most {longest} tokens in total; lower it")
     return DecodingOptions(tokens.tokenizer, most, tokens.ends)
@@ -128,24 +143,40 @@ class AnswerWriter:
         """Raises ConfigError if the answers would leave no room for a prompt."""
         self._model = model
         self._records = records
-        self._options = decoding_options(model, records.tokens, max_new_tokens)
+        self._options = decoding_options(model, records.tokens, max_new_tokens, usual=records.defaults.max_new_tokens)
         self.cuts = CutTexts(is_deferred=True)
 
     def predict(self, rows: Sequence[Row], batch_size: int, tally: AnswerTally | None = None) -> list[Prediction]:
         """See TaskModel."""
         prompts = [self._records.prompt(row) for row in rows]
         known = [text for row in rows if tally is not None and (text := self._records.reference(row))]
-        answers = generate_answers(
+        answers = self._generate(prompts, known, batch_size)
+        if tally is not None:
+            self._score(rows, answers, batch_size, tally)
+        return [Prediction(text=answer.text, reasoning=answer.reasoning) for answer in answers]
+
+    def _score(self, rows: Sequence[Row], last: Sequence[Answer], batch_size: int, tally: AnswerTally) -> None:
+        """Add the records that have a reference, for which the model also writes their earlier answers."""
+        by_row = [self._records.earlier_answers(row) for row in rows]
+        asked = [each for own in by_row for each in own]
+        written = iter(self._generate([each.prompt for each in asked], [each.reference for each in asked], batch_size))
+        for row, answer, own in zip(rows, last, by_row, strict=True):
+            earlier = tuple(AnsweredRecord((each.reference,), _whole_text(next(written))) for each in own)
+            if (wanted := self._records.reference(row)) is not None:
+                accepted = (wanted, *other_answers(row, self._records.config))
+                tally.add(AnsweredRecord(accepted, _whole_text(answer), earlier=earlier))
+
+    def _generate(self, prompts: Sequence[Sequence[int]], references: Sequence[str], batch_size: int) -> list[Answer]:
+        return generate_answers(
             self._model,
             prompts,
             writer=self._options,
             batch=batch_size,
             report=lambda *_: None,
-            references=known,
+            references=references,
             cuts=self.cuts,
         )
-        for row, answer in zip(rows, answers, strict=True):
-            if tally is not None and (wanted := self._records.reference(row)) is not None:
-                accepted = (wanted, *other_answers(row, self._records.config))
-                tally.add(AnsweredRecord(accepted, None if answer.is_cut else answer.text))
-        return [Prediction(text=answer.text, reasoning=answer.reasoning) for answer in answers]
+
+
+def _whole_text(answer: Answer) -> str | None:
+    return None if answer.is_cut else answer.text

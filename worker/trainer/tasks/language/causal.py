@@ -45,14 +45,17 @@ from raflora.worker.data.records.conversations import (
     read_record,
     side_columns_dropped,
 )
+from raflora.worker.data.records.prompt_defaults import PromptTally
 from raflora.worker.data.records.turns import THINKING
 from raflora.worker.data.site.record_keys import text_digests
 from raflora.worker.data.site.summary import TextLengths
+from raflora.worker.prompting import PromptDefaults
 from raflora.worker.readers.documents import is_document
 from raflora.worker.readers.rows import DataError, Row, by_file
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.language.chat_templates import printed_date
+from raflora.worker.trainer.tasks.language.earlier_answers import EarlierAnswer, earlier_answers
 from raflora.worker.trainer.tasks.language.language_trainer import (
     IGNORE_INDEX,
     LanguageCollator,
@@ -145,6 +148,7 @@ class LanguagePreparation:
         self._limits = limits
         self._kind = ""  # the format of the training records, or of an evaluator's test records
         self._has_turns = False  # whether some are conversations, as a prompt of messages makes them
+        self._prompts = PromptTally(config)
 
     def without_chat(self) -> "LanguagePreparation":
         """Return a preparation that takes prompts as they are."""
@@ -272,6 +276,10 @@ class LanguagePreparation:
             strips_eos=self._tokens.appends_eos,
         )
 
+    def prompt_defaults(self) -> PromptDefaults:
+        """See DescribesPrompts."""
+        return self._prompts.defaults()
+
     def _with_chat(self, used: Preprocessing) -> Preprocessing:
         template = self.tokenizer.get_chat_template()
         thinks = self._config.enable_thinking and THINKING in template
@@ -289,6 +297,10 @@ class LanguagePreparation:
         """Return the record's (last) answer, read like a generated one. Raises DataError."""
         return self._tokens.reference_text(self._prompted_record(row), row.where)
 
+    def earlier_answers(self, row: Row) -> list[EarlierAnswer]:
+        """Return the record's other trained answers. Raises DataError."""
+        return earlier_answers(self._tokens, self._prompted_record(row), row.where)
+
     def answer(self, row: Row, text: str) -> Sequence[int]:  # noqa: ARG002 # another format may need it
         """Tokenize `text` as an answer, without an end-of-sequence token."""
         return self._tokens.of_answer(text)
@@ -300,6 +312,8 @@ class LanguagePreparation:
         found = self._tokens.tokenize(record, row.where)
         for ids, _ in found.examples:
             check_known(ids, self._limits.num_embeddings, row.where)
+        trained = max(len(labels) - labels.count(IGNORE_INDEX) for _, labels in found.examples)
+        self._prompts.add(row, record, min(trained, self.max_length))
         why = "it has an unknown form, or needs a chat template"
         unread = (f"column {name!r} is not read: {why}" for name in side_columns_dropped(row, self._config, record))
         return replace(found, notes=(*found.notes, *unread))
