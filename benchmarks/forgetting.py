@@ -151,7 +151,7 @@ def _load(data: Path, source: str) -> _Study:
         SimulatedClient(name, rank, train, np.arange(0), test)
         for name, rank, train, test in zip(sites, _RANKS, ranges[:-1:2], ranges[1::2], strict=True)
     ]
-    chat = general_chat(tokenizer_in(model.folder), model.folder)
+    chat = general_chat(model, tokenizer_in(model.folder))
     assert chat is not None
     bed = Testbed(TorchWork(model, Examples(examples, (), preparation.collator)), clients, ())
     return _Study(bed, _PASSES[source], ranges[-1], RetentionCheck(model, chat), RetentionCheck(model, chat, UNSEEN))

@@ -8,7 +8,9 @@ from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
+from raflora.common.errors import InvalidRequest
 from raflora.common.reports.preprocessing import Preprocessing
+from raflora.common.reports.retention import Retention
 from raflora.common.system.durable import write_durably
 from raflora.worker.peft_format import write_chat_template
 from raflora.worker.prompting import Prompting, prompt_format_of
@@ -39,6 +41,7 @@ class ModelRecord(Prompting):
     preprocessing: Preprocessing | None = None  # None if no site reported it
     site_adapter: str = ""  # in a site's folder, "together", "home" or "alone"; `global_rank` is then this adapter's
     has_local_base: bool = False  # `base_model` is the name of a folder, which means nothing on the Hub
+    retention: Retention | None = None  # of a chat model; None: not checked
 
     def __post_init__(self) -> None:
         if self.asked is None:
@@ -60,5 +63,5 @@ def record_in(folder: Path) -> ModelRecord | None:
     """Return a folder's record, or None if it is missing or damaged."""
     try:
         return TypeAdapter(ModelRecord).validate_json((folder / RECORD_FILE).read_bytes())
-    except (OSError, ValidationError):
+    except (OSError, InvalidRequest, ValidationError):
         return None

@@ -17,6 +17,7 @@ from raflora.common.recipe.partial_training import TimeLimit
 from raflora.common.reports.counts import CountLimits
 from raflora.common.reports.data_summary import DataSummary, summary_from
 from raflora.common.reports.preprocessing import Preprocessing, preprocessing_from
+from raflora.common.reports.retention import Retention
 from raflora.common.reports.sums import Sums
 from raflora.worker.prompting import Prompting
 
@@ -200,6 +201,14 @@ class ScoreAnswers:
 
 
 @dataclass(frozen=True)
+class CheckRetention:
+    """Request: ask a chat model the built-in general questions. The answer is Evaluated."""
+
+    given: Evaluate  # location of the adapter
+    has_system_message: bool  # the site's; the result must then stay at the site
+
+
+@dataclass(frozen=True)
 class DryRun:
     """Request: profile training steps on synthetic examples. Loads only the base model, unless already loaded."""
 
@@ -259,6 +268,7 @@ class Loaded:
     batched_examples: int = 0  # as in RankProfile
     token_layers: tuple[str, ...] | None = None  # see trainer/model/token_layers.py; None: not asked for, or not known
     prompting: Prompting | None = None  # of a language model; it stays at the site
+    is_chat_model: bool = False  # it answers CheckRetention
 
 
 @dataclass(frozen=True)
@@ -328,6 +338,7 @@ class Evaluated:
     sums: Sums = field(default_factory=dict)
     test_digest: str = ""  # identifies the evaluated records and their targets; it never leaves the site
     losses: tuple[float, ...] = ()  # like `outcomes`; their mean is the loss per token
+    retention: Retention | None = None
 
 
 @dataclass(frozen=True)
@@ -357,7 +368,9 @@ class Failed:
     fatal: bool = False
 
 
-Request: TypeAlias = Load | Train | Evaluate | Collect | Sketch | Compare | ScoreAnswers | DryRun | Preview | Stop | End
+Request: TypeAlias = (
+    Load | Train | Evaluate | Collect | Sketch | Compare | ScoreAnswers | CheckRetention | DryRun | Preview | Stop | End
+)
 Answer: TypeAlias = Loaded | ProgressMade | Trained | Evaluated | Collected | DryRunDone | Previewed | Failed
 
 
@@ -396,7 +409,7 @@ def _content_of(line: bytes) -> dict[str, Any]:
     return content
 
 
-def _request(kind: object, content: dict[str, Any]) -> Request:  # noqa: C901 - one case for each request
+def _request(kind: object, content: dict[str, Any]) -> Request:  # noqa: C901, PLR0912 - one case for each request
     match kind:
         case "Load":
             return Load(order=_order(content.pop("order")), **content)
@@ -426,6 +439,8 @@ def _request(kind: object, content: dict[str, Any]) -> Request:  # noqa: C901 - 
             return Compare({title: _evaluate(each) for title, each in content.pop("adapters").items()}, **content)
         case "ScoreAnswers":
             return ScoreAnswers(given=_evaluate(content.pop("given")), **content)
+        case "CheckRetention":
+            return CheckRetention(given=_evaluate(content.pop("given")), **content)
         case "End":
             result = content.pop("result")
             return End(result=None if result is None else _evaluate(result), **content)
@@ -487,6 +502,7 @@ def _answer(kind: object, content: dict[str, Any]) -> Answer:
             outcomes, missed = (tuple(content.pop(name, ())) for name in ("outcomes", "missed_classes"))
             sums = {name: tuple(values) for name, values in content.pop("sums", {}).items()}
             content["losses"] = tuple(content.get("losses", ()))
+            content["retention"] = Retention.from_json(fields) if (fields := content.get("retention")) else None
             return Evaluated(outcomes=outcomes, missed_classes=missed, sums=sums, **content)
         case "Collected":
             return Collected(**content)

@@ -178,12 +178,14 @@ def _facts(origin: Origin, details: ExportDetails) -> Iterator[str]:
 def _evaluation(origin: Origin, details: ExportDetails) -> Iterator[str]:
     best = origin.best
     measured = origin.measured
-    if measured is None and best is None and not origin.answer_scores:
+    if measured is None and best is None and not (origin.answer_scores or origin.retention):
         return
     yield from ("## Evaluation", "")
     if warning := truncation_warning(origin, details):
         yield from (f"**Warning:** {warning}.", "")
     yield from _answers_table(origin.answer_scores)
+    if origin.retention:
+        yield from (" ".join(origin.retention.sentences("This adapter")), "")
     if measured is not None:
         when = "this adapter" if measured.round == origin.round else f"round {measured.round}"
         note = "" if measured.round == origin.round else ", the last round evaluated before this adapter"

@@ -81,10 +81,10 @@ def evaluate(
     out: Annotated[Path | None, Parameter(help="Also write the scores to this file as JSON.")] = None,
     format: Annotated[Format, Parameter(help="The output format.")] = "table",
 ) -> None:
-    """Evaluate an exported adapter on lm-eval benchmarks.
+    """Evaluate an exported adapter and its base model on lm-eval benchmarks.
 
-    The digest of the base model's weights must match the digest in FOLDER's raflora.json. A merged model does not
-    need a base model.
+    The digest of the base model's weights must match the digest in FOLDER's raflora.json. A merged model is
+    evaluated without its base model.
     """
     if any(find_spec(name) is None for name in _NEEDED):
         raise Failed('`raflora evaluate` needs lm-eval; install it with: pip install "raflora[evaluation]"')
@@ -199,16 +199,19 @@ def screen_of(benchmark: "Benchmark", scores: "list[Score]") -> Table:
     table = Table(title=f"{plain(str(benchmark.folder))}{on}{limited}")
     for name in ("task", "metric", "filter"):
         table.add_column(name)
-    for name in ("value", "± stderr", "few-shot", "examples"):
+    for name in ("value", "± stderr", "base model", "few-shot", "examples"):
         table.add_column(name, justify="right")
     for score in scores:
         table.add_row(
             plain(score.task),
             plain(score.metric),
             plain(score.filter),
-            f"{score.value:.4f}" if math.isfinite(score.value) else NOTHING,
-            f"{score.stderr:.4f}" if score.stderr is not None and math.isfinite(score.stderr) else NOTHING,
+            *map(_figure, (score.value, score.stderr, score.base_value)),
             str(score.num_fewshot),
             str(score.num_examples),
         )
     return table
+
+
+def _figure(value: float | None) -> str:
+    return f"{value:.4f}" if value is not None and math.isfinite(value) else NOTHING

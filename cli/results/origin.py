@@ -21,6 +21,7 @@ from raflora.common.reports.preprocessing import (
 )
 from raflora.common.reports.protection import PrivacyRecord, ProtectionSummary, SiteRecord
 from raflora.common.reports.report import Estimate
+from raflora.common.reports.retention import Retention
 from raflora.common.version import software_version
 from raflora.v1 import federation_pb2, status_pb2
 from raflora.worker.model_record import RECORD_FILE, ModelRecord
@@ -158,6 +159,7 @@ def origin_of(
     evaluated = [summary for summary in until if summary.evaluations or summary.federated_metrics]
     contributors = _contributors(until)
     published = next((s.adapter_digest for s in until if s.round == header.round), "")
+    kept = status.summary.retention
     return Origin(
         federation=status.federation,
         base_model=public_name(header.base_model),
@@ -192,6 +194,7 @@ def origin_of(
         temperature=header.temperature or None,
         privacy=_privacy_of(header, status, until, with_names=with_client_names),
         answer_scores=tuple(_answer_result(one) for one in status.summary.answer_scores if one.round == header.round),
+        retention=Retention(tuple(kept.base), tuple(kept.kept)) if kept.base and kept.round == header.round else None,
     )
 
 

@@ -17,7 +17,7 @@ from raflora.cli.support.site_model import warn_of_changes
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.agent.personalization.export import HOME
-from raflora.worker.agent.personalization.gain import table_lines
+from raflora.worker.agent.personalization.gain import retention_warning, table_lines
 from raflora.worker.agent.personalization.on_demand import apply_opt_outs, personalize_again, request_personalization
 from raflora.worker.agent.personalization.progress import PersonalizationProgress, phase_name
 from raflora.worker.agent.stored_texts import PAGE_FILE
@@ -71,7 +71,7 @@ async def personalize(
         outdated = {"changes": changes} if changes else {}
         print(json.dumps({**gain.as_json(), "folder": str(folder / HOME), **outdated}, indent=2, allow_nan=False))
     else:
-        print(*table_lines(gain), gain.sentence, sep="\n")
+        print(*table_lines(gain), *retention_warning(gain), gain.sentence, sep="\n")
         print(f"Personalized adapter (PEFT format, stays at this site): {plain(str(folder / HOME))}")
         if gain.models and (page := folder / PAGE_FILE).exists():
             print(f"The models' answers, to mark as right or wrong: {plain(str(page))}")

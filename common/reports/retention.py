@@ -12,8 +12,8 @@ REFUSALS = "declining harmful requests"
 SKILLS = (KNOWLEDGE, INSTRUCTIONS, REFUSALS)
 GLOBAL_ADAPTER = "The global adapter"
 WARNING = (
-    "Warning: it has clearly forgotten some of what the base model could do, so use it only for its own task. To keep "
-    "more, train a new federation with `training.replay = true` or, if that was set, with half the learning rate."
+    "Warning: this model has clearly lost some of what its base model could do, so use it only for its own task. To "
+    "keep more, train with `training.replay = true` or, if that was set, add such conversations to the training data."
 )
 _MAX_QUESTIONS = 1000
 # Any training changes a few answers that the base model barely gets right.

@@ -19,7 +19,7 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.common.recipe.partial_training import TimeLimit
-from raflora.common.tasks import CAUSAL_LM, task_spec
+from raflora.common.tasks import task_spec
 from raflora.simulation.clients.local_work import (
     BaseChange,
     EvaluationSet,
@@ -122,9 +122,9 @@ class TorchWork:
         """Return a client's conversations for replay, if there are any. A time limit would not be reproducible."""
         model = self._model
         key = client.client_id, client.train.tobytes()
-        if key not in self._conversations and model.task.name == CAUSAL_LM:
+        if key not in self._conversations:
             tokenizer = getattr(self._examples.collator, "tokenizer", None)
-            if chat := general_chat(tokenizer, model.folder):
+            if chat := general_chat(model, tokenizer):
                 examples = _Selection(self._examples.train, client.train.tolist())
                 source = ReplaySource(model, chat, client.client_id, examples, max_seconds=inf)
                 self._conversations[key] = source.write()

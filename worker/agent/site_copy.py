@@ -12,11 +12,13 @@ from pathlib import Path
 import structlog
 
 from raflora.common.errors import RafloraError
+from raflora.common.reports.retention import GLOBAL_ADAPTER
 from raflora.common.system.file_stamp import FileStamp
 from raflora.common.tasks import CUSTOM, task_spec
 from raflora.worker.agent.context import JoinTerms, WorkerContext
 from raflora.worker.agent.final_adapter import fetch_result, read_result
 from raflora.worker.agent.messages import FinalAdapter, PollResult
+from raflora.worker.agent.notices import send_retention
 from raflora.worker.agent.personalization.answer_page import wants_answer_page, write_answer_page
 from raflora.worker.agent.personalization.export import (
     GLOBAL_COPY,
@@ -37,8 +39,9 @@ from raflora.worker.agent.personalization.history import (
 from raflora.worker.agent.personalization.missed_rounds import note_missed_rounds
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.site_model import site_model
+from raflora.worker.agent.retention import check_retention
 from raflora.worker.model_record import record_in
-from raflora.worker.trainer_protocol import Evaluate, Load, Loaded
+from raflora.worker.trainer_protocol import CheckRetention, Evaluate, Load, Loaded
 
 _OWN_ADAPTERS = {Kept.HOME: "this site's personalized adapter", Kept.ALONE: "this site's local-only adapter"}
 _NO_COPY = "no copy of the federation's adapter; start the worker again while the coordinator runs"
@@ -67,7 +70,8 @@ class SiteCopy:
         try:
             examples = self._loaded.batched_examples or self._loaded.num_examples
             await asyncio.to_thread(note_missed_rounds, context.config, polled.result or result, examples)
-            if will_personalize and wants_answer_page(context) and polled.result and polled.result != result:
+            takes_long = wants_answer_page(context) or self._loaded.is_chat_model
+            if will_personalize and takes_long and polled.result and polled.result != result:
                 await self._fetch_last(polled.result)
             # In the caches, an earlier round would displace the last one, which personalization and audits read.
             download = context.config.state_dir / BEST
@@ -82,6 +86,8 @@ class SiteCopy:
             has_pass = past is not None and past.has_local_pass
             is_start = not is_last and (has_pass or await asyncio.to_thread(self._is_start, result, past))
             await asyncio.to_thread(record_best, context.config.state_dir, result if is_start else None)
+            if self._loaded.is_chat_model:
+                await self._check(given, folder, result.round)
             if not (has_pass and will_personalize):  # the pass comes first, and its page has all adapters
                 await write_answer_page(context, given, name, opt_outs)
             if not is_start:
@@ -103,6 +109,22 @@ class SiteCopy:
                     self._context.config.state_dir / (HOME if self._task == CUSTOM else ""),
                 )
             )
+
+    async def _check(self, given: Evaluate, folder: Path, round_number: int | None) -> None:
+        """Check what the adapter keeps, and report that if the site has offered it."""
+        log.info("asking the global adapter general questions")
+        retention = await check_retention(
+            self._context.trainer, CheckRetention(given, has_system_message=False), folder
+        )
+        if retention is None:
+            return
+        say = log.warning if retention.has_clear_loss else log.info
+        say(" ".join(retention.sentences(GLOBAL_ADAPTER)))
+        if self._terms.sends_retention and round_number is not None:
+            try:
+                await send_retention(self._context, round_number, retention)
+            except RafloraError as error:
+                log.info("the coordinator was not told of these counts", why=str(error))
 
     def _is_start(self, best: FinalAdapter, past: TrainingHistory | None) -> bool:
         """Return whether the site's model was made from this adapter, or the site has no other to make one from."""

@@ -58,6 +58,7 @@ from raflora.worker.trainer_protocol import (
     MAX_LINE_BYTES,
     SOCKET_OPTION,
     Answer,
+    CheckRetention,
     Collect,
     Collected,
     Compare,
@@ -88,8 +89,11 @@ if TYPE_CHECKING:
     from raflora.worker.trainer.checkpoint_files import CheckpointFiles
     from raflora.worker.trainer.distributed.group import Group
     from raflora.worker.trainer.dry_run import DryRunSetup
+    from raflora.worker.trainer.measuring.retention import RetentionCheck
     from raflora.worker.trainer.model.adapter import AdaptedModel
+    from raflora.worker.trainer.replay.loss import Conversations
     from raflora.worker.trainer.slice_training import SliceTask
+    from raflora.worker.trainer.tasks.language.general_chat import GeneralChat
     from raflora.worker.trainer.tasks.task import Preparation
     from raflora.worker.trainer.training import WorkOutcome
 
@@ -114,6 +118,9 @@ class _Session:
     evaluating: MicroBatch
     has_reference: bool = False  # as in ModelOrder
     reference: dict[Evaluate, list[Any]] = field(default_factory=dict)  # its hooks on the model, by its location
+    chat: "GeneralChat | None" = None  # with the site's system message; None unless the base model is a chat model
+    replay: "Conversations | None" = None
+    checks: "dict[str, RetentionCheck]" = field(default_factory=dict)  # by the beginning of their prompts
 
     @cached_property
     def data_digest(self) -> str:
@@ -208,6 +215,8 @@ class _Trainer:
                 return self._compare(request)
             case ScoreAnswers():
                 return self._score_answers(request)
+            case CheckRetention():
+                return self._check_retention(request)
             case DryRun():
                 return self._dry_run(request)
             case Preview():
@@ -265,6 +274,7 @@ class _Trainer:
         self._session = _Session(
             config, model, preparation, data, records, request.order.seed, *limits, request.order.has_reference
         )
+        self._session = self._with_chat(self._session, request)
         # The Trainer collects garbage every round; freeze the long-lived objects so that they are not scanned.
         gc.collect()
         gc.freeze()
@@ -286,8 +296,40 @@ class _Trainer:
             num_groups=data.count_units(per_person=True),
             batched_examples=self._batched_examples(self._session, request.batch_size) if request.batch_size else 0,
             token_layers=token_layers,
+            is_chat_model=self._session.chat is not None,
             prompting=_pin_prompting(self._session, request),
         )
+
+    def _with_chat(self, session: _Session, request: Load) -> _Session:
+        """Add a chat model's format, and its conversations if the federation uses replay."""
+        from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
+        from raflora.worker.trainer.replay.source import BATCH, ReplaySource, log_limits  # noqa: PLC0415
+        from raflora.worker.trainer.tasks.language.general_chat import general_chat  # noqa: PLC0415
+
+        config = session.config
+        data = session.data
+        asked = prompt_format_of(data.preprocessing, config.data.system_message, data.prompt_defaults)
+        chat = None
+        if asked and not request.order.chat_template:  # the base model has not learned an adapter's own template
+            chat = general_chat(
+                session.model, getattr(session.preparation, "tokenizer", None), asked.full_system_message
+            )
+        session = replace(session, chat=chat)
+        if not request.uses_replay or config.evaluator:
+            return session
+        log_limits(
+            is_chat_model=chat is not None, is_noised=bool(config.policy.privacy or request.order.has_noised_sums)
+        )
+        if chat is None:
+            return session
+        source = ReplaySource(session.model, chat, client_id_of(config.name), data.train, self._group or SINGLE_PROCESS)
+        replay, _ = MicroBatch().fit(
+            self._synchronized(partial(source.stored_in, config.state_dir)),
+            batch_size=BATCH,
+            doing="writing conversations for replay",
+            device=str(session.model.device),
+        )
+        return replace(session, replay=replay)
 
     def _batched_examples(self, session: _Session, batch_size: int) -> int:
         """Return Loaded.batched_examples. Packing makes fewer examples than there are records, and documents more."""
@@ -364,7 +406,12 @@ class _Trainer:
         )
         if request.privacy is None:
             train = partial(
-                train, decays=request.decays, class_counts=session.data.class_counts, stop=stop, blocks=blocks
+                train,
+                decays=request.decays,
+                class_counts=session.data.class_counts,
+                stop=stop,
+                blocks=blocks,
+                replay=session.replay if plan.uses_replay else None,
             )
         if files := self._checkpoint_files(request, session):
             train = partial(train, checkpoints=files if request.privacy else Checkpoints(files))
@@ -663,6 +710,27 @@ class _Trainer:
         with nullcontext() if request.is_warm else adapters_off(model.live, with_saved=True):
             before, _ = answer_all()
         return Evaluated(sample.num_records, sums={ANSWER_SCORES: sample.total(before=before, after=after)})
+
+    def _check_retention(self, request: CheckRetention) -> Evaluated:
+        from raflora.worker.trainer.measuring.retention import BATCH, RetentionCheck  # noqa: PLC0415
+        from raflora.worker.trainer.tasks.language.general_chat import general_chat  # noqa: PLC0415
+
+        session = self._load_slice(request.given)
+        model = session.model
+        chat = session.chat
+        if chat and not request.has_system_message:
+            chat = general_chat(model, chat.tokenizer)
+        if chat is None:
+            raise InvalidRequest("trainer: CheckRetention, but this is no chat model")
+        check = session.checks.setdefault(chat.beginning, RetentionCheck(model, chat))
+        progress = Progress(self._say, "evaluating", self._stopping, model.device)
+        retention, _ = MicroBatch().fit(
+            self._synchronized(partial(check.measure, report=progress)),
+            batch_size=BATCH,
+            doing="answering general questions",
+            device=str(model.device),
+        )
+        return Evaluated(0, retention=retention)
 
     def _load_slice(self, request: Evaluate) -> _Session:
         """Load the adapter from the request's file into the model."""

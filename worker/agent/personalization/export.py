@@ -22,7 +22,7 @@ from raflora.worker.prompting import Prompting, prompt_format_of
 
 HOME = "home"  # the output folder, inside the state folder
 GLOBAL_COPY = "adapter"  # beside it: the federation's best adapter
-_CARD = "README.md"
+CARD = "README.md"
 _METHOD = {
     Kept.HOME: "the global adapter combined with this site's local-only adapter and fine-tuned locally",
     Kept.TOGETHER: "the federation's global adapter",
@@ -88,7 +88,7 @@ def write_personalized(folder: Path, made: ExportContents, past: TrainingHistory
         modules_to_save=order.modules_to_save,
     )
     write_origin(folder, _record(made, past))
-    write_durably(folder / _CARD, _card(made, past).encode())
+    write_durably(folder / CARD, _card(made, past).encode())
 
 
 def _record(made: ExportContents, past: TrainingHistory) -> ModelRecord:

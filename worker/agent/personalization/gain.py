@@ -5,6 +5,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from raflora.common.reports.answer_scores import EXACT_MATCH, ROUGE_L
+from raflora.common.reports.retention import WARNING, Retention, count_text
 from raflora.worker.agent.personalization.data_digest import DataDigests, differs
 from raflora.worker.agent.personalization.messages import metric_name
 from raflora.worker.agent.personalization.selection import Adapter as Kept
@@ -51,6 +52,7 @@ class Gain:
     constant_answer: float | None = None  # the score of the best one
     loss_give_or_take: float | None = None  # like `give_or_take`
     max_seconds: float = 0.0  # the time limit under which it was made; 0: none
+    retention: Retention | None = None  # of a chat model that the site keeps
 
     def as_json(self) -> dict[str, Any]:
         """Return the fields, with null for scores that were not measured."""
@@ -62,7 +64,24 @@ class Gain:
 
 
 def table_lines(gain: Gain) -> list[str]:
-    """Return the table of the models as text, or nothing if there is none."""
+    """Return the tables of the models and of what the site's model keeps, as far as there are any."""
+    return [*_model_lines(gain), *_retention_lines(gain.retention)]
+
+
+def retention_warning(gain: Gain) -> list[str]:
+    """Return the warning if the site's model has a clear loss."""
+    return [WARNING] if gain.retention and gain.retention.has_clear_loss else []
+
+
+def _retention_lines(retention: Retention | None) -> list[str]:
+    if retention is None:
+        return []
+    rows = [("Built-in questions (model-written)", "base model right", "your model keeps")]
+    rows += [(skill.capitalize(), str(base), count_text(kept, of=base)) for skill, base, kept in retention.by_skill]
+    return [f"{title:<34}{base:>18}{kept:>18}" for title, base, kept in rows]
+
+
+def _model_lines(gain: Gain) -> list[str]:
     if not gain.models:
         return []
     rows = [("Model", score_title(gain.metric), "loss", "")]

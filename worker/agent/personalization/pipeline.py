@@ -13,10 +13,12 @@ from pathlib import Path
 
 import structlog
 
+from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import encode
 from raflora.common.lora.core_matrix import as_lora, from_lora
 from raflora.common.lora.remainder import Remainder
+from raflora.common.reports.retention import Retention
 from raflora.common.system.durable import write_durably
 from raflora.worker.agent.final_adapter import read_result
 from raflora.worker.agent.personalization.class_prior import with_class_prior
@@ -51,8 +53,9 @@ from raflora.worker.agent.personalization.site_model import (
     write_sources,
 )
 from raflora.worker.agent.personalization.training import CandidateTraining
+from raflora.worker.agent.retention import check_retention
 from raflora.worker.config import DataConfig, WorkerConfig
-from raflora.worker.trainer_protocol import Evaluate
+from raflora.worker.trainer_protocol import CheckRetention, Evaluate
 
 _KEPT = "kept.safetensors"
 _CLASS_PRIOR = "class-prior.safetensors"
@@ -90,11 +93,22 @@ async def make_model(context: PersonalizationContext, start: Evaluate) -> Gain:
     """Make the site's model from this global adapter. An earlier one stays in use until this one is complete."""
     await asyncio.to_thread(settle_replacement, context.config.state_dir)
     gain = await _compare_candidates(context, start, None)
+    if context.loaded.is_chat_model:
+        gain = replace(gain, retention=await _retention_of_output(context))
     name = _run_dir(context, start).name
     await asyncio.to_thread(write_sources, context.output, Sources.of(name, context.digests, context.config))
     await asyncio.to_thread(_write_gain, context.output, name, gain)
     await asyncio.to_thread(settle_replacement, context.config.state_dir)
     return gain
+
+
+async def _retention_of_output(context: PersonalizationContext) -> Retention | None:
+    file = context.work / _KEPT
+    try:
+        located = await asyncio.to_thread(stored_for_trainer, context.output, context.past.federation.load.order, file)
+        return await check_retention(context.trainer, CheckRetention(located, has_system_message=True), context.output)
+    finally:
+        file.unlink(missing_ok=True)
 
 
 async def _score_model(context: PersonalizationContext, start: Evaluate, known: Gain) -> Gain:
@@ -106,7 +120,7 @@ async def _score_model(context: PersonalizationContext, start: Evaluate, known: 
         gain = await _compare_candidates(context, start, KeptModel(known.kept, known.personalization, located))
     finally:
         file.unlink(missing_ok=True)
-    gain = replace(gain, max_seconds=known.max_seconds)
+    gain = replace(gain, max_seconds=known.max_seconds, retention=known.retention)
     is_own_split = absolute_data(context.config.data).test == absolute_data(context.past.settings.data).test
     if is_own_split or not (known.num_records or known.models):
         await asyncio.to_thread(_write_gain, folder, _run_dir(context, start).name, gain)
@@ -314,6 +328,7 @@ def _read_gain(folder: Path, of: str) -> Gain | None:
         content = {name: value for name, value in content.items() if value is not None}
         content["lacking_classes"] = tuple(content.get("lacking_classes", ()))
         content["models"] = tuple(ModelScore(**each) for each in content.get("models", ()))
+        content["retention"] = Retention.from_json(content["retention"]) if "retention" in content else None
         return Gain(kept=kept, personalization=personalization, **content) if of in ("", made_of) else None
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, InvalidRequest):
         return None

@@ -22,7 +22,7 @@ from raflora.worker.agent.personalization import history
 from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.data_digest import DataDigests, digests_of, opt_out_stamp
 from raflora.worker.agent.personalization.export import HOME
-from raflora.worker.agent.personalization.gain import BASE, Gain, table_lines
+from raflora.worker.agent.personalization.gain import BASE, Gain, retention_warning, table_lines
 from raflora.worker.agent.personalization.messages import ASK_LATER, CUSTOM_SCRIPT_HINT
 from raflora.worker.agent.personalization.pipeline import personalize_adapter
 from raflora.worker.agent.personalization.selection import FEW_RECORDS, MIN_CLEAR_VALUES
@@ -135,6 +135,8 @@ class PersonalizationScheduler:
             gain = await self._personalize(context, context.start if context.past.best else handed)
             for line in table_lines(gain):
                 log.info(line)
+            for line in retention_warning(gain):
+                log.warning(line)
             log.info(gain.sentence, kept=gain.kept.value, folder=str(self._worker.config.state_dir / HOME))
             self.final_gain = gain
             await self._report_gain(gain)

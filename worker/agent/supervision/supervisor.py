@@ -27,6 +27,7 @@ from raflora.worker.agent.supervision.process import (
 from raflora.worker.config import LaunchConfig, ScriptConfig
 from raflora.worker.trainer_protocol import (
     Answer,
+    CheckRetention,
     Collect,
     Collected,
     Compare,
@@ -120,7 +121,7 @@ class TrainerProcess:
         """Train one slice."""
         return await self._work(request, Trained, on_progress)
 
-    async def evaluate(self, request: Evaluate | ScoreAnswers, on_progress: OnProgress) -> Evaluated:
+    async def evaluate(self, request: Evaluate | ScoreAnswers | CheckRetention, on_progress: OnProgress) -> Evaluated:
         """Evaluate one slice."""
         return await self._work(request, Evaluated, on_progress)
 

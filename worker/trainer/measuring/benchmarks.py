@@ -6,8 +6,9 @@ the Hub. Nothing is uploaded, and this module does not depend on a federation.
 
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from difflib import get_close_matches
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -58,6 +59,8 @@ class Score:
     stderr: float | None
     num_fewshot: int
     num_examples: int
+    base_value: float | None = None  # without the adapter; None for a merged model
+    base_stderr: float | None = None
 
 
 def run_benchmark(benchmark: Benchmark) -> list[Score]:
@@ -72,8 +75,10 @@ def run_benchmark(benchmark: Benchmark) -> list[Score]:
     manager = _manager_of(benchmark)
     base = _base_folder(benchmark)
     try:
-        results = lm_eval.simple_evaluate(
-            model=_model_of(benchmark, base, device),
+        model = _model_of(benchmark, base, device)
+        run = partial(
+            lm_eval.simple_evaluate,
+            model=model,
             tasks=list(benchmark.tasks),
             task_manager=manager,
             num_fewshot=benchmark.num_fewshot,
@@ -81,12 +86,17 @@ def run_benchmark(benchmark: Benchmark) -> list[Score]:
             apply_chat_template=benchmark.applies_chat_template,
             log_samples=False,
         )
+        scores = _scores_of(run())
+        if not benchmark.base_model:
+            return scores
+        with model.model.disable_adapter():
+            pairs = zip(scores, _scores_of(run()), strict=True)
     except Exception as error:
         # lm-eval, transformers and PEFT raise many exception types, which the caller need not distinguish.
         raise BenchmarkFailed(
             f"lm-eval could not evaluate {benchmark.folder} on {benchmark.base_model or 'its own'}: {_quote(error)}"
         ) from error
-    return _scores_of(results)
+    return [replace(own, base_value=of_base.value, base_stderr=of_base.stderr) for own, of_base in pairs]
 
 
 def _base_folder(benchmark: Benchmark) -> Path:

@@ -49,14 +49,18 @@ class ReplayStep(TrainerCallback):
         count = len(self._conversations)
         order = Random(args.seed).sample(range(count), count)  # noqa: S311
         rows = [order[(_PER_STEP * state.global_step + place) % count] for place in range(_PER_STEP)]
+        # The processes' gradients are added up.
+        scale = _WEIGHT / float(_token_weights(self._conversations[rows].is_answer).sum()) / self._group.size
+        at_once = args.per_device_train_batch_size // self._group.size
         trainer.model.train()
-        with trainer.accelerator.autocast():
-            loss = divergence(trainer.model, self._conversations[rows], args.device)
-        trainer.accelerator.backward(_WEIGHT * loss / self._group.size)  # the processes' gradients are added up
+        for start in range(0, _PER_STEP, at_once):
+            with trainer.accelerator.autocast():
+                loss = divergence(trainer.model, self._conversations[rows[start : start + at_once]], args.device)
+            trainer.accelerator.backward(scale * loss)
 
 
 def divergence(live: Any, conversations: Conversations, device: torch.device) -> torch.Tensor:
-    """Return the mean KL divergence from the base model. All tokens but its most likely ones count as one."""
+    """Return the weighted sum of the KL divergences. All but the base model's most likely tokens count as one."""
     is_answer = conversations.is_answer
     labels = torch.full_like(conversations.tokens, IGNORE_INDEX)
     labels[:, -is_answer.shape[1] :][is_answer] = 0
@@ -74,5 +78,4 @@ def divergence(live: Any, conversations: Conversations, device: torch.device) ->
 def _token_weights(is_answer: torch.Tensor) -> torch.Tensor:
     """Weight an answer's n-th token by 1 / n. The first ones decide whether it turns into one of the site's answers."""
     counted = is_answer.cumsum(dim=1)
-    weights = 1 / (counted - (counted * ~is_answer).cummax(dim=1).values)[is_answer]
-    return weights / weights.sum()
+    return (counted - (counted * ~is_answer).cummax(dim=1).values)[is_answer].reciprocal()

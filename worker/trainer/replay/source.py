@@ -96,3 +96,14 @@ class ReplaySource:
         chat = self.chat
         origin = _FORMAT, self.model.base_model_digest, chat.beginning, chat.before_answer, chat.before_question
         return digest_of(json.dumps(origin).encode() + save(vars(conversations)))
+
+
+def log_limits(*, is_chat_model: bool, is_noised: bool) -> None:
+    """Say where a federation's replay does not apply at this site."""
+    if not is_chat_model:
+        log.info(
+            "no replay, and no check of forgetting", why="they need causal-lm and the base model's own chat template"
+        )
+    elif is_noised:
+        why = "a private round adds up only clipped gradients of the records; personalization uses replay"
+        log.warning("no replay in this site's rounds, so the global adapter may forget more", why=why)

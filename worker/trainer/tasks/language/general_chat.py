@@ -3,17 +3,19 @@
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
+from raflora.common.tasks import CAUSAL_LM
 from raflora.worker.data.records.conversations import Conversation
 from raflora.worker.data.records.turns import ASSISTANT, SYSTEM, THINKING, USER, Message
 from raflora.worker.readers.rows import DataError
+from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.language.tokens import Tokens
-from raflora.worker.trainer.tasks.task import ModelError
+from raflora.worker.trainer.tasks.task import ModelError, longest_input, num_embeddings
 
 _QUESTION = Message(USER, "RafloraQuestion")
 _ANSWER = Message(ASSISTANT, "RafloraAnswer")
+_MIN_ROOM = 48  # tokens, for a short question and its answer
 _WHERE = "a general question"
 
 
@@ -36,11 +38,17 @@ class GeneralChat:
         return self.tokens(self.beginning + question + self.before_answer)
 
 
-def general_chat(tokenizer: Any, folder: Path, system_message: str = "") -> GeneralChat | None:
-    """Return the format, or None if the tokenizer has no chat template that marks these turns."""
-    if not getattr(tokenizer, "chat_template", None):
+def general_chat(model: AdaptedModel, tokenizer: Any, system_message: str = "") -> GeneralChat | None:
+    """Return the format, or None unless this is a chat model that has room for a conversation."""
+    if model.task.name != CAUSAL_LM or not tokenizer.chat_template:
         return None
-    tokens = Tokens(tokenizer, folder)
+    chat = _rendered(Tokens(tokenizer, model.folder), system_message)
+    markup = chat.prompt("") if chat else []
+    fits = 0 < len(markup) <= longest_input(model.base) - _MIN_ROOM and max(markup) < num_embeddings(model.base)
+    return chat if fits else None
+
+
+def _rendered(tokens: Tokens, system_message: str) -> GeneralChat | None:
     system = [Message(SYSTEM, system_message)] if system_message else []
     with suppress(DataError, ModelError):
         first, second = (
@@ -52,5 +60,5 @@ def general_chat(tokenizer: Any, folder: Path, system_message: str = "") -> Gene
         beginning, _, before_answer = first.partition(_QUESTION.content)
         before_question = second.partition(_ANSWER.content)[2].partition(_QUESTION.content)[0]
         if all(text.strip() for text in (beginning, before_answer, before_question)):
-            return GeneralChat(tokenizer, tokens.ends, beginning, before_answer, before_question)
+            return GeneralChat(tokens.tokenizer, tokens.ends, beginning, before_answer, before_question)
     return None
