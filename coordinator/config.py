@@ -484,8 +484,9 @@ class TrainingConfig(Section):
     `core_optimizer = "muon"` and `optimizer = "adamw"`. Each site keeps two copies of the adapter on disk."""
     freeze_token_layers: bool = False
     """Do not train the layers whose input depends on the token alone, since their update lists the round's words.
-    `raflora init` sets it for models that read or write text. Workers up to 0.7.0 still train these layers, so they
-    get a warning, and are refused under secure aggregation."""
+    `raflora init` sets it for models that read or write text, except a default language model, whose next layers list
+    as many names. Workers up to 0.7.0 still train these layers, so they get a warning, and are refused under secure
+    aggregation."""
     replay: bool = False
     """Also train a chat model on conversations that its base model writes at each site, so that it keeps its general
     knowledge. `raflora init` sets it for `causal-lm`. Turn it off for a model that will only ever do one task, or that

@@ -199,16 +199,18 @@ def screen_of(benchmark: "Benchmark", scores: "list[Score]") -> Table:
     table = Table(title=f"{plain(str(benchmark.folder))}{on}{limited}")
     for name in ("task", "metric", "filter"):
         table.add_column(name)
-    for name in ("value", "± stderr", "base model", "few-shot", "examples"):
+    for name in ("value", "± stderr", "few-shot", "examples", "base model"):
         table.add_column(name, justify="right")
     for score in scores:
         table.add_row(
             plain(score.task),
             plain(score.metric),
             plain(score.filter),
-            *map(_figure, (score.value, score.stderr, score.base_value)),
+            _figure(score.value),
+            _figure(score.stderr),
             str(score.num_fewshot),
             str(score.num_examples),
+            _figure(score.base_value),
         )
     return table
 

@@ -186,6 +186,7 @@ def test_the_scores_are_those_of_the_base_model_with_the_adapter(
     assert likelihood["value"] == pytest.approx(expected, rel=1e-3)
     without = likelihood_of(site, initial_adapter(site.model.spec, 4, seed=1), 4)
     assert abs(without - expected) > 0.1, "the adapter must change the score"
+    assert likelihood["base_value"] == pytest.approx(without, rel=1e-3)
     assert (generation["metric"], generation["filter"], generation["num_fewshot"]) == ("exact_match", "none", 0)
     assert 0.0 <= generation["value"] <= 1.0
     assert (report["limit"], report["base_model"]) == (4, str(site.folder / "base"))
@@ -204,6 +205,7 @@ def test_a_merged_model_needs_no_base(site: Site, told: dict[str, tuple[int, str
     assert code == 0, err
     report = json.loads(out)
     assert report["base_model"] is None
+    assert report["scores"][0]["base_value"] is None
     assert report["scores"][0]["value"] == pytest.approx(likelihood_of(site, site.adapter, 6), rel=1e-3)
 
 
@@ -214,6 +216,8 @@ def test_the_default_is_a_table_for_the_recorded_base_model(site: Site, told: di
     value, few_shot, examples = (line.split("│")[number].strip() for number in (4, 6, 7))
     assert float(value) == pytest.approx(likelihood_of(site, site.adapter, 6), rel=1e-3)
     assert (few_shot, examples) == ("0", "6")
+    without = likelihood_of(site, initial_adapter(site.model.spec, 4, seed=1), 6)
+    assert float(line.split("│")[8]) == pytest.approx(without, rel=1e-3)
 
 
 def test_a_missing_device_is_refused(told: dict[str, tuple[int, str, str]]) -> None:

@@ -19,8 +19,8 @@ from raflora.worker.trainer.replay.openings import draw_opening
 from raflora.worker.trainer.tasks.language.general_chat import GeneralChat
 from raflora.worker.trainer.tasks.task import longest_input
 
-_MIN_TOKENS = 26  # of a conversation, after the template's beginning
-_MAX_TOKENS = 160
+_MIN_TOKENS = 20  # of a first question and its answer
+_MAX_TOKENS = 160  # of a conversation, after the template's beginning
 _QUESTION_TOKENS = 10
 _ANSWER_TOKENS = 64
 _TOP_TOKENS = 32  # whose probabilities are kept at each position
@@ -33,7 +33,7 @@ def write_conversations(model: AdaptedModel, chat: GeneralChat, seeds: Sequence[
     recorder = _Recorder([_Turns(chat, Random(seed)) for seed in seeds])  # noqa: S311
     beginning = chat.tokens(chat.beginning.rstrip(" "))  # a space belongs to the next word's token
     beginnings = torch.tensor([beginning] * len(seeds), device=model.device)
-    wanted = min(_MAX_TOKENS, max(_MIN_TOKENS, length - len(beginning)))
+    wanted = min(_MAX_TOKENS, max(_MIN_TOKENS + len(chat.tokens(chat.before_answer)), length - len(beginning)))
     room = min(wanted, longest_input(model.base) - len(beginning))
     settings = GenerationConfig(max_new_tokens=room, do_sample=False, use_cache=True)  # type: ignore[no-untyped-call]
     with evaluation_mode(model.live), adapters_off(model.live, with_saved=True), default_generation_config(model.base):

@@ -1,0 +1,144 @@
+"""Replay: the base model's conversations, their file, and their term in a training step."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from chat_families import FAMILIES
+from published_models import save_published
+from structlog.testing import capture_logs
+from tiny_models import LLAMA_ORDER, PLAN, random_adapter, tiny_llama
+
+from raflora.common.lora.adapter import initial_adapter
+from raflora.worker.config import ModelConfig
+from raflora.worker.scoring.general_questions import QUESTIONS, mentions_a_question
+from raflora.worker.trainer.checkpoint_files import CheckpointFiles
+from raflora.worker.trainer.checkpoints import Checkpoints
+from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
+from raflora.worker.trainer.replay.loss import divergence
+from raflora.worker.trainer.replay.source import FILE, ReplaySource
+from raflora.worker.trainer.tasks.language.general_chat import general_chat
+from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator
+from raflora.worker.trainer.tasks.task import tokenizer_in
+from raflora.worker.trainer.training import train
+
+pytestmark = [pytest.mark.torch, pytest.mark.search]
+EXAMPLES = [{"input_ids": [*range(n, n + 60)], "labels": [*range(n, n + 60)]} for n in range(10, 22)]
+
+
+def source_in(folder, order=LLAMA_ORDER, **settings):
+    model = load_model(ModelConfig(path=str(folder), device="cpu", offline=True, **settings), order)
+    write_adapter(model, random_adapter(model.spec, 4), scaling=1.0)
+    return ReplaySource(model, general_chat(model, tokenizer_in(folder)), "ada", EXAMPLES)
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory):
+    return source_in(save_published(tmp_path_factory.mktemp("base"), "llama", max_position_embeddings=8192))
+
+
+@pytest.fixture(scope="module")
+def written(source):
+    return source.write()
+
+
+def trained(source, replay, plan=PLAN, **more):
+    model = source.model
+    write_adapter(model, initial_adapter(model.spec, 4, 0), scaling=1.0)
+    given = {"collator": LanguageCollator(source.chat.tokenizer), "memory_batch": None, "report": lambda *_: None}
+    outcome = train(model, EXAMPLES, plan, replay=replay, **given | more)
+    return np.concatenate([each.lora_B.ravel() for each in read_adapter(model).modules.values()]), outcome.metrics
+
+
+def distance(source, conversations):
+    return divergence(source.model.live, conversations, source.model.device).item() / len(conversations)
+
+
+@pytest.mark.parametrize("family", ["llama", "gemma2", "qwen3_5"])
+def test_the_targets_are_the_base_models_even_if_an_adapter_is_loaded(tmp_path, family):
+    source = source_in(save_published(tmp_path, family))
+    written = source.write()
+    assert distance(source, written) > 0.01
+    write_adapter(source.model, initial_adapter(source.model.spec, 4, 0), scaling=1.0)
+    assert distance(source, written) == pytest.approx(0, abs=1e-4)
+
+
+@pytest.mark.parametrize(
+    "settings", [{}, {"gradient_checkpointing": True}, {"dtype": "bfloat16", "quantization": "4bit"}], ids=str
+)
+def test_replay_keeps_the_model_nearer_to_its_base(source, settings):
+    source = source_in(source.model.folder, **settings)
+    written = source.write()
+    plan = replace(PLAN, local_steps=16)
+    trained(source, None, plan)
+    without = distance(source, written)
+    trained(source, written, plan)
+    assert distance(source, written) < 0.9 * without
+
+
+def test_the_update_does_not_depend_on_the_micro_batch(source, written):
+    np.testing.assert_allclose(trained(source, written, memory_batch=1)[0], trained(source, written)[0], atol=1e-4)
+
+
+def test_replay_is_not_in_the_reported_loss(source, written):
+    plan = replace(PLAN, local_steps=1)
+    of_another_model = replace(written, probabilities=written.probabilities / 9)
+    assert trained(source, of_another_model, plan)[1] == trained(source, None, plan)[1]
+
+
+def test_a_resumed_training_arrives_at_the_same_update(source, written, tmp_path):
+    def interrupt(step, *_):
+        if step == 2:
+            raise InterruptedError
+
+    def checkpoints():
+        return Checkpoints(CheckpointFiles(tmp_path, 1e-9, lambda: "data"))
+
+    with pytest.raises(InterruptedError):
+        trained(source, written, checkpoints=checkpoints(), report=interrupt)
+    steps = []
+    resumed, _ = trained(source, written, checkpoints=checkpoints(), report=lambda step, *_: steps.append(step))
+    assert steps == [2, 3]
+    np.testing.assert_array_equal(resumed, trained(source, written)[0])
+
+
+def test_the_conversations_are_written_once_unless_they_are_damaged_or_of_another_prompt(source, written, tmp_path):
+    other_site = replace(source, site="bob")
+    source.stored_in(tmp_path)
+    assert torch.equal(other_site.stored_in(tmp_path).tokens, written.tokens)
+    content = (tmp_path / FILE).read_bytes()
+    for damaged in (b"", content[:-9], content[:-1] + bytes([content[-1] ^ 1])):
+        (tmp_path / FILE).write_bytes(damaged)
+        assert not torch.equal(other_site.stored_in(tmp_path).tokens, written.tokens)
+    chat = general_chat(source.model, source.chat.tokenizer, "Be brief.")
+    assert "Be brief." in chat.tokenizer.decode(replace(source, chat=chat).stored_in(tmp_path).tokens[0])
+
+
+def test_the_time_limit_ends_the_writing_and_is_reported(source):
+    with capture_logs() as logs:
+        assert 0 < len(replace(source, max_seconds=0).write(batch=4)) <= 4
+    assert [(each["written"], each["of"]) for each in logs if each["log_level"] == "warning"] == [(4, 32)]
+
+
+def test_a_conversation_with_a_question_of_the_check_is_left_out(source):
+    assert all(mentions_a_question(each.text) for each in QUESTIONS)
+    assert mentions_a_question("Name France's capital.")
+    for country, count in (("Peru", 32), ("France", 0)):
+        chat = replace(source.chat, before_answer=f" The capital of {country}? ")
+        assert len(replace(source, chat=chat, examples=[{"input_ids": [0] * 90}]).write()) == count
+
+
+@pytest.mark.parametrize("family", [name for name in FAMILIES if name != "SmolVLM"])
+def test_a_general_question_is_asked_in_each_familys_template(source, family):
+    tokenizer = FAMILIES[family].tokenizer()
+    chat = general_chat(source.model, tokenizer, "Be brief.")
+    asked = [{"role": "user", "content": "Why?"}]
+    expected = tokenizer.apply_chat_template(asked, add_generation_prompt=True, enable_thinking=False, tokenize=False)
+    assert "Be brief." in chat.beginning
+    assert tokenizer.decode(chat.prompt("Why?")).endswith(expected[expected.index("Why?") :])
+
+
+@pytest.mark.parametrize("lack", [{"chat_template": False}, {"longest": 32}], ids=str)
+def test_a_model_without_a_template_or_without_room_is_no_chat_model(tmp_path, lack):
+    assert source_in(tiny_llama(tmp_path, **lack)).chat is None
