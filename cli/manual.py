@@ -42,6 +42,7 @@ _TOPICS = {
     "it-department": "firewall hospital ports",
     "it-department#software-bill-of-materials": "cyclonedx sbom",
     "join-a-federation": "join joining worker",
+    "forgetting": "catastrophic-forgetting general-knowledge replay retention",
     "language-models": "causal-lm chat-template instruction-tuning llm sft",
     "llama-cpp": "gguf llama.cpp modelfile ollama",
     "local-federation": "demo try-it",
