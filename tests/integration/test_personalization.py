@@ -151,6 +151,22 @@ async def test_a_site_keeps_its_class_prior_as_a_stock_peft_folder_if_that_score
     assert bias == pytest.approx([-MAX_SHIFT, math.log(2 * 20.1 / 20.2)], abs=1e-4)
 
 
+@pytest.mark.nightly
+@pytest.mark.torch
+@pytest.mark.parametrize("method", ["raflora", "core"])
+async def test_a_classifier_site_that_joins_after_the_last_round_can_personalize(tmp_path: Path, method: str) -> None:
+    site = save_vit(tmp_path / "site")
+    (site / "train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in side_images(60, 0)))
+    own = DataConfig(train=str(site / "train.jsonl"), holdout=0.4)
+    async with serving(federation_of(tmp_path / "c", aggregation__method=method)) as address:
+        first = site_in(site, address, own, home="off")
+        await worked(first)
+        await worked(first.model_copy(update={"name": "late", "state_dir": tmp_path / "late"}))
+    gain = await request_personalization(tmp_path / "late")
+    assert gain.num_records == 17
+    assert gain.home > 0.8
+
+
 async def check_other_test_splits(config: WorkerConfig, capsys: pytest.CaptureFixture[str]) -> None:
     """Check that a different test split gives a new result from the same adapters."""
     site = Path(config.model.path)

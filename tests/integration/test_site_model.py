@@ -3,10 +3,12 @@
 import asyncio
 import io
 import json
+import os
 import shlex
 import shutil
 from contextlib import chdir, redirect_stderr, redirect_stdout
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from coordinators import serving
@@ -42,7 +44,8 @@ SETTINGS = (
 
 
 def run(*arguments, code=0):
-    with redirect_stdout(io.StringIO()) as out, redirect_stderr(io.StringIO()) as err:
+    # An export sets a variable with which no later trainer could be forked.
+    with patch.dict(os.environ), redirect_stdout(io.StringIO()) as out, redirect_stderr(io.StringIO()) as err:
         assert main(list(arguments)) == code, err.getvalue()
     return out.getvalue(), err.getvalue()
 

@@ -73,6 +73,18 @@ def test_the_federated_evaluation_sees_where_the_answer_ends(taught: Taught) -> 
     assert len(heard) < 20, "generation stops at the end-of-turn token, instead of being truncated afterwards"
 
 
+@pytest.mark.search
+def test_an_evaluation_by_generation_counts_an_answer_before_the_last(taught: Taught, tmp_path: Path) -> None:
+    turns = zip(["user", "assistant"] * 2, [QUESTION, ANSWER, "And?", "Oslo"], strict=True)
+    path = tmp_path / "test.jsonl"
+    path.write_text(json.dumps({"messages": [{"role": role, "content": text} for role, text in turns]}))
+    config = DataConfig(test=str(path), chat=True)
+    tests = dataclasses.replace(taught.tests, data=load_data(config, taught.tests.preparation, seed=1, offline=True))
+    pace = EvaluationOptions(memory_batch=4, report=lambda *_: None)
+    count, metrics = evaluate_by(EvaluationPlan(GENERATION, 8, EXACT), taught.model, tests, pace)
+    assert (count, metrics["exact_match"]) == (1, 0.5)
+
+
 def test_answers_stop_although_the_base_model_never_learned_the_end_of_turn_token(tmp_path: Path) -> None:
     base = AutoModelForCausalLM.from_pretrained(foreign_llama(tmp_path / "chat"))
     with torch.no_grad():
