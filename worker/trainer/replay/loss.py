@@ -15,7 +15,7 @@ from transformers import TrainerCallback, TrainerState, TrainingArguments
 from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX, head_on_targets
 
-_WEIGHT = 1.5  # more keeps more, and slows the learning of a site's own answers
+_WEIGHT = 0.8  # more keeps more, and slows the learning of a site's own answers
 _PER_STEP = 2
 
 
