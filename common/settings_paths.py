@@ -52,7 +52,7 @@ def located_in_state(content: Mapping[str, Any], state_dir: Path) -> dict[str, A
 
 def after_move(path: str, *, earlier: Path, now: Path) -> str:
     """Return where a file is if it has kept its place relative to a folder, and otherwise `path`."""
-    if os.path.isabs(path) and is_present(path):
+    if os.path.isabs(path) and not earlier.is_absolute() and is_present(path):  # its place cannot be known
         return path
     moved = os.path.abspath(now / os.path.relpath(path, earlier))
     return moved if is_present(moved) else path

@@ -30,6 +30,7 @@ UNFINISHED = "unfinished_answers"  # among the metrics of the part TEST
 SOCKET_OPTION = "--socket"  # extra option for a process group: the socket at which process 0 reaches the agent
 # In the state folder: an Evaluate line that locates DPO's reference, which personalization needs after the last task.
 REFERENCE_FILE = "reference/location.json"
+REPLAY_FILE = "replay.safetensors"  # in the state folder; it holds any system message of the records
 MAX_LINE_BYTES = 4 << 20  # enough for a spec with thousands of modules; a longer line is not a valid message
 
 

@@ -523,7 +523,14 @@ def _with_prompt_format(origin: Origin, worker: Path) -> Origin:
     """Return the record with the prompt format of the site with this settings file."""
     settings = settings_of(WorkerConfig, worker, environ={})
     own = site_model(settings.state_dir)
-    defaults = (own.record if own and own.record.manifest_digest == origin.manifest_digest else origin).defaults
+    trained = own.record if own and own.record.manifest_digest == origin.manifest_digest else origin
+    defaults = trained.defaults
+    origin = replace(
+        origin,
+        chat_template=trained.chat_template or origin.chat_template,
+        answer_ends=trained.answer_ends or origin.answer_ends,
+        tokenizer_digest=trained.tokenizer_digest or origin.tokenizer_digest,
+    )
     if task_spec(origin.task).is_vision_language:  # which has one format
         system = settings.data.system_message
         return replace(origin, asked=origin.asked and replace(origin.asked, system_message=system, defaults=defaults))

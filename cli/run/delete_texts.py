@@ -14,8 +14,9 @@ from raflora.worker.agent import stored_texts
 from raflora.worker.agent.auth.identity import has_had_worker, is_held, lock_state_dir
 
 _WHAT_STAYS = (
-    "The adapters keep what they have learned, and can repeat it. A worker or `raflora personalize` copies the texts "
-    "again, so first remove the person from the data, or list them in data.opt_out."
+    "The adapters keep what they have learned, and can repeat it. Their raflora.json quotes any system message that "
+    "nearly all records share. A worker or `raflora personalize` copies the texts again, so first remove the person "
+    "from the data, or list them in data.opt_out."
 )
 
 
@@ -29,8 +30,9 @@ def delete_texts(
 ) -> None:
     """Delete the copies of this site's texts, as after a late opt-out.
 
-    Deletes the prepared examples, the page of compared answers and the passages that `raflora audit` has found. It
-    needs no coordinator, and leaves your data files, the adapters and the logs unchanged.
+    Deletes the prepared examples, the conversations for replay, the page of compared answers and the passages that
+    `raflora audit` has found. It needs no coordinator, and leaves your data files, the adapters and the logs
+    unchanged.
     """
     if (state is None) == (config is None):
         raise ConfigError("raflora delete-texts: pass either the worker's state folder or its settings with --config")

@@ -17,11 +17,12 @@ from raflora.worker.trainer.checkpoint_files import CheckpointFiles
 from raflora.worker.trainer.checkpoints import Checkpoints
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.replay.loss import divergence
-from raflora.worker.trainer.replay.source import FILE, ReplaySource
+from raflora.worker.trainer.replay.source import ReplaySource
 from raflora.worker.trainer.tasks.language.general_chat import general_chat
 from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator
 from raflora.worker.trainer.tasks.task import tokenizer_in
 from raflora.worker.trainer.training import train
+from raflora.worker.trainer_protocol import REPLAY_FILE
 
 pytestmark = [pytest.mark.torch, pytest.mark.search]
 EXAMPLES = [{"input_ids": [*range(n, n + 60)], "labels": [*range(n, n + 60)]} for n in range(10, 22)]
@@ -107,9 +108,9 @@ def test_the_conversations_are_written_once_unless_they_are_damaged_or_of_anothe
     other_site = replace(source, site="bob")
     source.stored_in(tmp_path)
     assert torch.equal(other_site.stored_in(tmp_path).tokens, written.tokens)
-    content = (tmp_path / FILE).read_bytes()
+    content = (tmp_path / REPLAY_FILE).read_bytes()
     for damaged in (b"", content[:-9], content[:-1] + bytes([content[-1] ^ 1])):
-        (tmp_path / FILE).write_bytes(damaged)
+        (tmp_path / REPLAY_FILE).write_bytes(damaged)
         assert not torch.equal(other_site.stored_in(tmp_path).tokens, written.tokens)
     chat = general_chat(source.model, source.chat.tokenizer, "Be brief.")
     assert "Be brief." in chat.tokenizer.decode(replace(source, chat=chat).stored_in(tmp_path).tokens[0])

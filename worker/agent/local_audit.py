@@ -49,7 +49,7 @@ async def measure_at_site(
     trainer = TrainerProcess(config.policy.max_task_seconds, launch=config.launch, turns=DeviceScheduler(config))
     try:
         loaded = await load_as_trained(
-            trainer, replace(past.federation.load, config_json=config.model_dump_json()), config
+            trainer, replace(past.federation.load, config_json=config.model_dump_json(), uses_replay=False), config
         )
         if read_rule(state_dir).changed_digest:
             return None

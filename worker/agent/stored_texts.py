@@ -10,11 +10,12 @@ from raflora.common.errors import ConfigError
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.reading import file_of
 from raflora.worker.split_rule import PENDING_FOLDER, PREPARED_FOLDER
+from raflora.worker.trainer_protocol import REPLAY_FILE
 
 PAGE_FILE = "comparison.html"
 MEASUREMENTS_FILE = "leakage.json"  # deleted as soon as it is read
 EXPOSED_FILE = "exposed-records.json"  # quotes the passages that a leakage test has found
-_COPIES = (PREPARED_FOLDER, PENDING_FOLDER, PAGE_FILE, MEASUREMENTS_FILE, EXPOSED_FILE)
+_COPIES = (PREPARED_FOLDER, PENDING_FOLDER, PAGE_FILE, MEASUREMENTS_FILE, EXPOSED_FILE, REPLAY_FILE)
 
 log = structlog.get_logger()
 

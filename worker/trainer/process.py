@@ -118,7 +118,7 @@ class _Session:
     evaluating: MicroBatch
     has_reference: bool = False  # as in ModelOrder
     reference: dict[Evaluate, list[Any]] = field(default_factory=dict)  # its hooks on the model, by its location
-    chat: "GeneralChat | None" = None  # with the site's system message; None unless the base model is a chat model
+    chat: "GeneralChat | None" = None  # as the site asks; None unless the base model is a chat model
     replay: "Conversations | None" = None
     checks: "dict[str, RetentionCheck]" = field(default_factory=dict)  # by the beginning of their prompts
 
@@ -261,6 +261,7 @@ class _Trainer:
         if is_private:  # before the agent records anything in the privacy ledger
             config = _tried_for_privacy(config, model, request.order)
         launched.log_ignored_options(asked, model, self._group)
+        base_folder = model.folder
         model.folder = with_chat_template(model.folder, request.order.chat_template, config.state_dir / "tokenizer")
         config = with_chat_default(config, request.order, model.folder)
         preparation, data, records = load_site_data(config, model, request, is_first=self._is_first)
@@ -274,7 +275,7 @@ class _Trainer:
         self._session = _Session(
             config, model, preparation, data, records, request.order.seed, *limits, request.order.has_reference
         )
-        self._session = self._with_chat(self._session, request)
+        self._session = self._with_chat(self._session, request, base_folder)
         # The Trainer collects garbage every round; freeze the long-lived objects so that they are not scanned.
         gc.collect()
         gc.freeze()
@@ -300,20 +301,17 @@ class _Trainer:
             prompting=_pin_prompting(self._session, request),
         )
 
-    def _with_chat(self, session: _Session, request: Load) -> _Session:
+    def _with_chat(self, session: _Session, request: Load, base_folder: Path) -> _Session:
         """Add a chat model's format, and its conversations if the federation uses replay."""
         from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
         from raflora.worker.trainer.replay.source import BATCH, ReplaySource, log_limits  # noqa: PLC0415
-        from raflora.worker.trainer.tasks.language.general_chat import general_chat  # noqa: PLC0415
+        from raflora.worker.trainer.tasks.language.general_chat import site_chat  # noqa: PLC0415
 
         config = session.config
         data = session.data
         asked = prompt_format_of(data.preprocessing, config.data.system_message, data.prompt_defaults)
-        chat = None
-        if asked and not request.order.chat_template:  # the base model has not learned an adapter's own template
-            chat = general_chat(
-                session.model, getattr(session.preparation, "tokenizer", None), asked.full_system_message
-            )
+        tokenizer = getattr(session.preparation, "tokenizer", None)
+        chat = site_chat(session.model, tokenizer, asked, base_folder) if asked else None
         session = replace(session, chat=chat)
         if not request.uses_replay or config.evaluator:
             return session

@@ -32,6 +32,7 @@ _PRIVACY_NOTE = (
     "It was trained on this site's records without differential privacy, so anyone who\n"
     "obtains it can learn about them. It leaves this machine only if someone here copies it."
 )
+_QUOTES_RECORDS = "\nIts raflora.json quotes the system message or tools of this site's records."
 _CLASS_PRIOR_NOTE = (
     "Its bias reveals this site's class shares,\n"
     "without differential privacy. It leaves this machine only if someone here copies it."
@@ -145,6 +146,8 @@ def _card(made: ExportContents, past: TrainingHistory) -> str:
     base = shlex.quote(printable(made.base_model))
     # A custom script's model may have no name or path.
     line, option = (f"    base model  {base}\n", f" --model {base}") if made.base_model else ("", "")
+    shared = (made.prompting or Prompting()).defaults
+    quotes = _QUOTES_RECORDS if shared.system_message or shared.tools else ""
     return f"""\
 ---
 library_name: peft
@@ -159,7 +162,7 @@ tags:
 
     {made.sentence}
 
-This is {_method(made, past)}. {_sharing_note(made, past.federation.global_rank)}
+This is {_method(made, past)}. {_sharing_note(made, past.federation.global_rank)}{quotes}
 
     federation  {printable(past.federation.load.federation)}
 {line}    rank        {made.adapter.rank}

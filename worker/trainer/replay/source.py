@@ -24,8 +24,8 @@ from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.replay.loss import Conversations
 from raflora.worker.trainer.replay.writing import write_conversations
 from raflora.worker.trainer.tasks.language.general_chat import GeneralChat
+from raflora.worker.trainer_protocol import REPLAY_FILE
 
-FILE = "replay.safetensors"
 BATCH = 32
 _FORMAT = 1
 _MIN_CONVERSATIONS = 32
@@ -49,7 +49,7 @@ class ReplaySource:
 
     def stored_in(self, state_dir: Path, batch: int = BATCH) -> Conversations:
         """Return the stored conversations. If they are missing, damaged or of another model, write them anew."""
-        path = state_dir / FILE
+        path = state_dir / REPLAY_FILE
         found = self._read(path)
         num_without = self.group.agree(int(found is None))
         if found is not None and not num_without:
