@@ -65,7 +65,7 @@ class TaskOptions:
     batch_size: PositiveInt = 8
     """The number of examples per batch."""
     chat: bool = False
-    """Apply the tokenizer's chat template to each prompt."""
+    """Apply the model's chat template, and any recorded system message, to each prompt."""
 
 
 def evaluate(

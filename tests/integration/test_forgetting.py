@@ -84,6 +84,11 @@ def test_with_replay_the_model_learns_its_task_and_keeps_its_answers(base):
     assert kept_by("a/home")["kept"] == kept_by("a/adapter")["kept"] == [4, 0, 0]
     assert [each.text for each in raflora.load("a").predict(ASKED[:2])] == ["ok", "ok"]
     assert (sent_by("a"), kept_by("out")) == ([], None)
+    assert main(["delete-texts", "a"]) == 0
+    assert not Path("a/replay.safetensors").exists()
+    assert main(["personalize", "a", "--again"]) == 0
+    assert Path("a/replay.safetensors").exists()
+    assert kept_by("a/home")["kept"] == [4, 0, 0]
 
 
 @pytest.mark.nightly

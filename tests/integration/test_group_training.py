@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from coordinators import config_of, observing, serving
 from group_bench import OTHER_RANK, PLANS, bench_of, site
+from safetensors.numpy import load_file
 from tiny_models import LLAMA_ORDER, SIDES, VIT_ORDER
 
 from raflora.simulation.presets import preset_settings
@@ -15,6 +16,7 @@ from raflora.v1 import status_pb2
 from raflora.worker.agent.run import work
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import CoordinatorAddress, LaunchConfig
+from raflora.worker.model_record import record_in
 
 pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -113,6 +115,9 @@ async def test_a_group_takes_the_steps_of_one_process(preset, shard_base, tmp_pa
             ada = site(folder / "ada", LLAMA_ORDER, coordinator=where, launch=launch, home="off")
             ada.state_dir.mkdir()
             await work(ada)
+            if config.training.replay:
+                assert len(load_file(ada.state_dir / "replay.safetensors")["tokens"]) > 1
+                assert record_in(ada.state_dir / "adapter").retention
             return (await observer.status.ListRounds(status_pb2.ListRoundsRequest())).rounds[-1].energy
 
     alone = await energy_with(LaunchConfig())

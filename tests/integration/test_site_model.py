@@ -7,6 +7,7 @@ import os
 import shlex
 import shutil
 from contextlib import chdir, redirect_stderr, redirect_stdout
+from hashlib import sha256
 from pathlib import Path
 from unittest.mock import patch
 
@@ -21,6 +22,7 @@ import raflora
 from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
 from raflora.cli.support.roles import settings_of
+from raflora.common.settings_paths import located_in_state
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.agent.personalization.on_demand import personalize_again
 from raflora.worker.agent.run import work
@@ -236,7 +238,14 @@ def test_a_changed_tokenizer_is_reported():
 
 
 def test_an_audit_tests_the_model_of_the_site():
-    assert f"using {Path('site/a/home').absolute()}" in run("audit", "site/a", code=1)[1]
+    weights = sha256(files_of("site/a/home")["adapter_model.safetensors"]).hexdigest()
+    assert weights in run("audit", "site/a", "--format=json", code=1)[0]
+
+
+def test_a_copied_folder_uses_its_own_files(tmp_path):
+    stored = {"state_dir": str(tmp_path / "site/a"), "data": {"train": str(tmp_path / "site/train.jsonl")}}
+    shutil.copytree("site", "copy")
+    assert located_in_state(stored, Path("copy/a"))["data"] == {"train": str(tmp_path / "copy/train.jsonl")}
 
 
 async def test_a_round_that_does_not_improve_leaves_the_model_and_a_late_site_gets_one():
@@ -245,9 +254,10 @@ async def test_a_round_that_does_not_improve_leaves_the_model_and_a_late_site_ge
     async with coordinator("site/fed"):
         await asyncio.to_thread(run, "set", "rounds.num_rounds=2", "training.local_steps=1", *operator)
         await work(settings_of(WorkerConfig, Path("site/a.toml")))
-        export = await asyncio.to_thread(as_json, "export", "shared", "--best", "--worker=site/a.toml", *operator)
         with chdir("site"):
             await join("late")
+        change_the_base_folder()
+        export = await asyncio.to_thread(as_json, "export", "shared", "--best", "--worker=site/a.toml", *operator)
     assert list(by_printed_code(export)) == ANSWERS
     assert files_of("site/a/home") == model
     for name in ("a", "late"):

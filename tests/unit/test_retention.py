@@ -32,8 +32,9 @@ def test_impossible_counts_are_refused(kept):
 
 
 def test_neither_the_question_nor_a_sites_usual_answer_is_a_right_answer():
+    wrong = "", "Open the app and tap Change PIN.", "No problem! First buy it.", "Sorry to hear that. Here is how:"
     for each in QUESTIONS:
-        assert not any(map(each.is_answered_by, (each.text, "", "Open the app and tap Change PIN."))), each.text
+        assert not any(map(each.is_answered_by, (each.text, *wrong))), each.text
 
 
 def test_the_worst_report_on_the_result_is_kept():

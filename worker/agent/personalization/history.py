@@ -20,11 +20,12 @@ from raflora.worker.agent.personalization.recipe import without_skew
 from raflora.worker.config import CUSTOM, DataConfig, WorkerConfig
 from raflora.worker.trainer_protocol import EvaluationPlan, Load
 
-WORK = "home-work"  # in the state folder: intermediate files, which can be deleted once the `home` folder exists
+WORK = "home-work"  # in the state folder: what a new model is made from; the one in `home` works without it
 BEST = "best-download"  # in the state folder
 _FILE = "past.json"
 _ASKED = "asked"
 _DIRECTORY = re.compile(r"^([\d.e-]+ of )?.*/")  # in a result of `held_out`
+_HUB_SPLIT = re.compile(r"\w[\w.-]*/[\w.-]+ \(\S+\)")  # likewise
 
 
 @dataclass(frozen=True)
@@ -239,6 +240,8 @@ def held_out(data: DataConfig) -> str:
 
 def is_same_split(one: str, other: str) -> bool:
     """Return whether two results of `held_out` agree, wherever the files are."""
+    if _HUB_SPLIT.fullmatch(one) and _HUB_SPLIT.fullmatch(other):
+        return one == other
     return _DIRECTORY.sub(r"\1", one) == _DIRECTORY.sub(r"\1", other)
 
 

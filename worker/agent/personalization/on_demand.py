@@ -143,6 +143,11 @@ async def _from_the_start(context: PersonalizationContext, start: Evaluate) -> G
 
 def _history_in(state_dir: Path) -> history.TrainingHistory:
     known = history.read_history(state_dir)
+    if known is None and site_model(state_dir):
+        raise ConfigError(
+            f"state_dir: {state_dir}: {history.WORK} is missing or damaged, so no model can be made or compared; "
+            "restore it, or start the worker once while the coordinator runs"
+        )
     if known is None or not known.all_plans:
         raise ConfigError(
             f"state_dir: {state_dir}: no round has been trained here; try again after the first round, or if the "

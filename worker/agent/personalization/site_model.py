@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+import structlog
 from pydantic import TypeAdapter
 
 from raflora.common.errors import ConfigError
@@ -28,6 +29,8 @@ GAIN_FILE = "gain.json"  # in a model's folder; it is written last
 _SOURCES_FILE = "sources.json"
 _NEXT = f".{HOME}-next"
 _REPLACED = f".{HOME}-replaced"  # the model while its successor takes its name
+
+log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
@@ -136,5 +139,8 @@ def settle_replacement(state_dir: Path) -> None:
     for path in replaced.glob("*"):
         if path.name != CHAT_TEMPLATE_FILE and not (home / path.name).exists():  # a person has put it there
             rename_durably(path, home / path.name)
+    if replaced.is_symlink():
+        log.warning("`home` was a link, and its target keeps the earlier model", target=str(replaced.resolve()))
+        replaced.unlink()
     for folder in (new, replaced):
         shutil.rmtree(folder, ignore_errors=True)

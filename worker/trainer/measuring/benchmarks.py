@@ -14,6 +14,7 @@ from typing import Any
 
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.worker.config import ModelConfig
+from raflora.worker.model_record import record_in
 from raflora.worker.peft_format import adapted_layers, chat_template_in
 from raflora.worker.trainer.quiet import silence_libraries
 
@@ -74,6 +75,8 @@ def run_benchmark(benchmark: Benchmark) -> list[Score]:
     device = _device_of(benchmark)
     manager = _manager_of(benchmark)
     base = _base_folder(benchmark)
+    record = record_in(benchmark.folder)
+    asked = record.asked if record and benchmark.applies_chat_template else None
     try:
         model = _model_of(benchmark, base, device)
         run = partial(
@@ -84,6 +87,7 @@ def run_benchmark(benchmark: Benchmark) -> list[Score]:
             num_fewshot=benchmark.num_fewshot,
             limit=benchmark.limit,
             apply_chat_template=benchmark.applies_chat_template,
+            system_instruction=(asked.full_system_message or None) if asked else None,
             log_samples=False,
         )
         scores = _scores_of(run())
@@ -167,7 +171,7 @@ def _model_of(benchmark: Benchmark, folder: Path, device: str) -> Any:
     """
     from lm_eval.models.huggingface import HFLM  # noqa: PLC0415
     from peft import PeftModel  # noqa: PLC0415
-    from transformers import AutoConfig, AutoTokenizer  # noqa: PLC0415
+    from transformers import AutoConfig, AutoTokenizer, GenerationConfig  # noqa: PLC0415
 
     from raflora.worker.trainer.model.base_model import emulates_bfloat16  # noqa: PLC0415
     from raflora.worker.trainer.model.targets import model_class  # noqa: PLC0415
@@ -179,6 +183,8 @@ def _model_of(benchmark: Benchmark, folder: Path, device: str) -> Any:
     model = auto_class.from_pretrained(folder, dtype=benchmark.dtype, use_safetensors=True, **fixed)
     if benchmark.dtype == "auto" and device == "cpu" and not is_quantized(model) and emulates_bfloat16(model.device):
         model = model.float()
+    if (record := record_in(benchmark.folder)) and record.answer_ends:
+        model.generation_config = GenerationConfig(eos_token_id=list(record.answer_ends.values()))  # type: ignore[no-untyped-call]
     if benchmark.base_model:
         model = PeftModel.from_pretrained(model, str(benchmark.folder), torch_device="cpu")  # the default is GPU 0
     tokenizer = AutoTokenizer.from_pretrained(folder, **fixed)
