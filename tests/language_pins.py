@@ -69,6 +69,7 @@ CASES = {  # the sites' records, and the changes of the settings
     "uncompressed": (_UNEQUAL, _UNCOMPRESSED),
     "balanced, uncompressed": (_UNEQUAL, {**_UNCOMPRESSED, "aggregation": _BALANCED}),
     "balanced, secure, skipping": ((48, 48, 48, 24, 48), {**_SHORT_ROUNDS, "aggregation": _SECURE | _BALANCED}),
+    "secure, uncompressed": (_UNEQUAL, {**_UNCOMPRESSED, "aggregation": _SECURE}),
 }
 _NUM_RECORDS = 216
 _PROJECTIONS = 32
