@@ -3,11 +3,13 @@
 import glob
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-CONFIG_DIR = "{config_dir}"  # at the start of a path: the folder of the settings file
+# Where `raflora init` created this folder. Its settings have absolute paths, so that the file also works on its own.
+LOCATION_FILE = ".created-in"
 _STATE = "state_dir"
 _AUTHORITY = "server.identity.folder"
 _MAY_BE_NAMES = ("model.path", "data.train", "data.test", "privacy_ledger", "trainer.script")  # such as Hub IDs
@@ -22,14 +24,14 @@ def located_in_file(content: Mapping[str, Any], file: Path) -> dict[str, Any]:
     """Return a settings file's content with paths that hold in the working directory."""
     folder = file.resolve().parent
     paths = _paths_in(content)
-    found = {
-        key: path.replace(CONFIG_DIR, str(folder), 1) for key, path in paths.items() if path.startswith(CONFIG_DIR)
-    }
-    authority = Path(paths.get(_AUTHORITY, ""))
-    if authority.is_absolute() and not os.path.exists(authority) and os.path.isdir(folder / authority.name):
-        # `raflora init` wrote absolute paths up to release 0.9.0.
-        inside = {key: Path(path) for key, path in paths.items() if Path(path).is_relative_to(authority.parent)}
-        found |= {key: str(folder / path.relative_to(authority.parent)) for key, path in inside.items()}
+    found = {}
+    if (first := _first_location(folder, paths)) is not None:
+        inside = {key: Path(path) for key, path in paths.items() if Path(path).is_relative_to(first)}
+        found = {
+            key: str(folder / path.relative_to(first))
+            for key, path in inside.items()
+            if first.is_relative_to(folder) or not path.is_relative_to(folder)  # else it was already corrected
+        }
     if "data" in content and _has_run_only_in(folder, paths):
         found |= paths_from(folder, content)
     return with_paths(content, found)
@@ -37,7 +39,7 @@ def located_in_file(content: Mapping[str, Any], file: Path) -> dict[str, Any]:
 
 def paths_from(folder: Path, content: Mapping[str, Any]) -> dict[str, str]:
     """Return the relative paths by their keys, made absolute from this folder."""
-    relative = {key: path for key, path in _paths_in(content).items() if not path.startswith(("/", "~", CONFIG_DIR))}
+    relative = {key: path for key, path in _paths_in(content).items() if not path.startswith(("/", "~"))}
     found = {key: str(folder.absolute() / path) for key, path in relative.items()}
     return {key: path for key, path in found.items() if key not in _MAY_BE_NAMES or is_present(path)}
 
@@ -70,6 +72,16 @@ def is_present(path: str) -> bool:
     """Return whether a path names a file, a folder, a sheet of a file, or a pattern that matches."""
     path = os.path.expanduser(path)
     return os.path.exists(path) or os.path.isfile(path.rpartition("#")[0]) or any(glob.iglob(path, recursive=True))
+
+
+def _first_location(folder: Path, paths: Mapping[str, str]) -> Path | None:
+    """Return where a federation's folder was created. Up to release 0.9.0, only a missing authority shows a move."""
+    with suppress(OSError):
+        if (first := Path(os.fsdecode((folder / LOCATION_FILE).read_bytes()))).is_absolute():
+            return first
+    authority = Path(paths.get(_AUTHORITY, ""))
+    has_moved = authority.is_absolute() and not os.path.exists(authority) and os.path.isdir(folder / authority.name)
+    return authority.parent if has_moved else None
 
 
 def _has_run_only_in(folder: Path, paths: Mapping[str, str]) -> bool:

@@ -194,8 +194,8 @@ def _configuration() -> Iterator[str]:
         f"print these tables.\n{OVERRIDES}"
     )
     yield (
-        "**A relative path starts at the working directory of the process**, not at the settings file. Start it\n"
-        "with `{config_dir}/` for the file's folder, as `raflora init` does. A worker's paths also start there if its\n"
+        "**A relative path starts at the working directory of the process**, not at the settings file. The paths that\n"
+        "`raflora init` writes follow their folder when moved or copied. A worker's paths start at its file if its\n"
         "`state_dir` is beside the file, and the working directory has neither that nor `data.train`. An unknown key\n"
         "or an invalid value stops the process with exit status 2 and a message that says what was expected."
     )

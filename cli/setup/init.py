@@ -33,7 +33,7 @@ from raflora.common.auth.identity_folder import ADDRESS_FILE
 from raflora.common.errors import ConfigError
 from raflora.common.recipe.defaults import RecipeChoice
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
-from raflora.common.settings_paths import CONFIG_DIR
+from raflora.common.settings_paths import LOCATION_FILE
 from raflora.common.system.durable import rename_durably, sweep_parts, write_durably
 from raflora.common.tasks import CUSTOM
 from raflora.common.text.durations import NO_LIMIT, parse_duration
@@ -177,7 +177,7 @@ def init(
         return
     hosts = name or (socket.gethostname(),)
     federation = federation or _name_for(folder, hosts[0])
-    place = _place_settings(federation, hosts, port, is_local=bool(name) and set(name) <= set(_LOCAL_NAMES))
+    place = _place_settings(folder, federation, hosts, port, is_local=bool(name) and set(name) <= set(_LOCAL_NAMES))
     text = note = ""
     if settings not in found and from_adapter is not None:
         text, note = _warm_settings(place, from_adapter, subject, updates)
@@ -201,6 +201,7 @@ def init(
             access.write_identity("operator", Role.OPERATOR, ACCESS_DAYS, part, again=True)
     if settings not in found:
         sweep_parts(folder, of=settings.name)
+        write_durably(folder / LOCATION_FILE, bytes(folder))
         note_base(folder, subject.model)
         write_durably(settings, text.encode())
     _print_next_steps(note, text, given)
@@ -224,18 +225,20 @@ def proposed_settings(subject: ModelOptions, updates: UpdateOptions) -> dict[str
     sections = model_sections(subject)
     if UNKNOWN_HEAD in sections.text:
         raise ConfigError(f"--model {subject.model}: its head layers are unknown; name them, as in --head classifier")
-    place = _place_settings(_DEFAULT_NAME, _LOCAL_NAMES, 0, is_local=True)
+    place = _place_settings(Path(_DEFAULT_NAME), _DEFAULT_NAME, _LOCAL_NAMES, 0, is_local=True)
     return tomllib.loads(_settings(place, sections, updates))
 
 
-def _place_settings(federation: str, hosts: Sequence[str], port: int, *, is_local: bool) -> dict[str, str]:
+def _place_settings(
+    folder: Path, federation: str, hosts: Sequence[str], port: int, *, is_local: bool
+) -> dict[str, str]:
     """Return the settings that say where the federation runs, as TOML values."""
     values = {
         "name": federation,
-        "state_dir": f"{CONFIG_DIR}/{_STATE}",
-        "export_dir": f"{CONFIG_DIR}/adapter",
+        "state_dir": str(folder / _STATE),
+        "export_dir": str(folder / "adapter"),
         "listen": f"127.0.0.1:{port}" if is_local else f"0.0.0.0:{port}",
-        "folder": f"{CONFIG_DIR}/authority",
+        "folder": str(folder / "authority"),
         "names": tuple(dict.fromkeys([*hosts, *_LOCAL_NAMES])),
     }
     return {key: json.dumps(value) for key, value in values.items()}

@@ -142,7 +142,7 @@ async def test_recipe_5_learns_without_a_sketch_or_moments(flags, tmp_path, monk
     assert rounds[1]["federated_metrics"]["eval_loss"] < rounds[0]["federated_metrics"]["eval_loss"]
     first, second = (each for each in egress.read_entries(Path("a"))[0] if each["kind"] == "update")
     assert second["size_bytes"] < first["size_bytes"] if flags else second["dtype"] == "ternary"
-    assert trained_layers("adapter") == trained_layers("a/adapter") == DESCRIBED
+    assert trained_layers("adapter") == trained_layers("a/adapter") == LAYERS
     assert (tmp_path / f"a/slices/{read_history(Path('a')).newest.adapter.digest}.safetensors").exists()
     assert not (tmp_path / "a/changes").exists()
     sums = record.read(tmp_path / "a")

@@ -32,7 +32,7 @@ UNUSED = {  # the fields that a federation without the newer features does not w
         **dict.fromkeys(("recovery", "training", "caps_rare_ranks", "sums_reports", "epsilon", "head_queries"), True),
         "stopping": {"fallback_metric"},
     },
-    **dict.fromkeys(("summed_data", "wants_audit", "audits", "retrainings", "scorings", "replica"), True),
+    **dict.fromkeys(("summed_data", "wants_audit", "audits", "retrainings", "scorings", "replica", "retention"), True),
     "history": {
         "__all__": {
             **dict.fromkeys(

@@ -88,6 +88,7 @@ def test_members_agree_on_the_plan_with_workers_that_lack_its_newer_fields() -> 
             "skips_rounds",
             "has_step_weights",
             "balances_sites",
+            "uses_replay",
         )
     }
     expected = hashlib.sha256(json.dumps(older, sort_keys=True).encode()).hexdigest()

@@ -125,7 +125,8 @@ def test_simulated_clients_try_the_class_prior_and_keep_a_closed_form_head_froze
 
 
 def test_the_history_of_release_0_4_0_keeps_its_core_matrix(tmp_path: Path) -> None:
-    federation = Federation(Load("{}", ModelOrder("custom", (), (), (), 4, 7, False, 8)), "f" * 64, "float32", 8)
+    settings = json.dumps({"state_dir": str(tmp_path)})
+    federation = Federation(Load(settings, ModelOrder("custom", (), (), (), 4, 7, False, 8)), "f" * 64, "float32", 8)
     (tmp_path / WORK).mkdir()
     stored = json.dumps({"federation": asdict(federation)}).replace("extra_core_rank", "core_beside")
     (tmp_path / WORK / "past.json").write_text(stored)

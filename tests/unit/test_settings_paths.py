@@ -2,10 +2,10 @@
 
 import pytest
 
-from raflora.common.settings_paths import located_in_file
+from raflora.common.settings_paths import LOCATION_FILE, located_in_file
 
 
-def test_the_absolute_paths_of_an_earlier_init_follow_their_folder(tmp_path):
+def test_the_absolute_paths_of_init_follow_their_folder(tmp_path):
     def written_in(folder):
         identity = {"folder": str(folder / "authority")}
         return {"state_dir": str(folder / "state"), "export_dir": "/srv/out", "server": {"identity": identity}}
@@ -15,6 +15,8 @@ def test_the_absolute_paths_of_an_earlier_init_follow_their_folder(tmp_path):
     assert located_in_file(written_in(tmp_path / "old"), file) == written_in(tmp_path / "new")
     (tmp_path / "old/authority").mkdir(parents=True)
     assert located_in_file(written_in(tmp_path / "old"), file) == written_in(tmp_path / "old")
+    (tmp_path / "new" / LOCATION_FILE).write_bytes(bytes(tmp_path / "old"))  # with it, a copy is recognized too
+    assert located_in_file(written_in(tmp_path / "old"), file) == written_in(tmp_path / "new")
 
 
 @pytest.mark.parametrize("here", ["a", "notes"])

@@ -207,13 +207,14 @@ def test_a_restored_base_is_the_original_bit_for_bit(work: TorchWork) -> None:
 
 def test_a_plan_has_all_of_the_settings() -> None:
     changed = {"local_steps": 3, "batch_size": 5, "weight_decay": 0.1, "max_grad_norm": 2.0, "warmup_steps": 4}
-    training = TrainingConfig(learning_rate=1e-2, lora_dropout=0.3, freeze_token_layers=True, **changed)
+    training = TrainingConfig(learning_rate=1e-2, lora_dropout=0.3, freeze_token_layers=True, replay=True, **changed)
     found = dict(vars(build_plan(training, learning_rate=1e-3, seed=7, freezes_lora_A=True)))
     assert (found.pop("learning_rate"), found.pop("seed"), found.pop("freezes_lora_A")) == (1e-3, 7, True)
     set_by_manifest = ("freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "uses_moments")
     set_by_manifest += ("epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon", "skips_rounds")
     set_by_manifest += ("has_step_weights", "balances_sites")
     assert found.pop("freezes_token_layers")
+    assert found.pop("uses_replay")
     assert not any(found.pop(name) for name in set_by_manifest)
     assert found == {name: getattr(training, name) for name in found}
     assert found["lora_dropout"] == 0.3
