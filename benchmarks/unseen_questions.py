@@ -1,4 +1,4 @@
-"""Model-written general questions for forgetting.py. No constant is chosen on them, and the product never sees them."""
+"""Model-written general questions for forgetting.py. They are not among those of the built-in check."""
 
 from raflora.common.reports.retention import KNOWLEDGE
 from raflora.worker.scoring.general_questions import GeneralQuestion

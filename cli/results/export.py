@@ -491,6 +491,8 @@ def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOpt
         unknown += ("warning: never evaluated: nothing shows that this adapter works",)
     elif not origin.is_evaluated:
         unknown += ("note: this export records no scores; `raflora status` shows those of the federation",)
+    if origin.retention and origin.retention.has_clear_loss:
+        unknown += origin.retention.sentences("This adapter")
     if origin.best and origin.best.round != origin.round:
         unknown += (
             f"note: this is round {origin.round}, but round {origin.best.round} is the best; --best exports it",

@@ -12,8 +12,8 @@ REFUSALS = "declining harmful requests"
 SKILLS = (KNOWLEDGE, INSTRUCTIONS, REFUSALS)
 GLOBAL_ADAPTER = "The global adapter"
 WARNING = (
-    "Warning: this model has clearly lost some of what its base model could do, so use it only for its own task. To "
-    "keep more, train with `training.replay = true` or, if that was set, add such conversations to the training data."
+    "Warning: this model has clearly lost some of these skills, so do not rely on it for those. Training with "
+    "`training.replay` keeps more, and so do examples of a lost skill in the data; see `raflora docs forgetting`."
 )
 _MAX_QUESTIONS = 1000
 # Any training changes a few answers that the base model barely gets right.

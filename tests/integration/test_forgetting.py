@@ -73,7 +73,9 @@ def test_without_replay_the_site_the_cards_and_the_status_warn(base, capfd):
     assert "policy.may_send_retention=false" in shown
     assert "keeps 0 of the base model's 4" in shown.rpartition("How good")[2]
     assert sent_by("a") == [kept_by("out")] == [{"base": [4, 0, 0], "kept": [0, 0, 0]}]
-    assert main(["export", "--from", "a", "own"]) == main(["personalize", "a"]) == 0
+    assert main(["export", "--from", "a", "own"]) == 0
+    assert WARNING in capfd.readouterr().out
+    assert main(["personalize", "a"]) == 0
     assert all(WARNING in card_of(folder) for folder in ("a/home", "a/adapter", "out", "own"))
     assert WARNING in capfd.readouterr().out.partition("0 of 4")[2]
     assert not Path("a/replay.safetensors").exists()

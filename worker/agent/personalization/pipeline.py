@@ -103,6 +103,7 @@ async def make_model(context: PersonalizationContext, start: Evaluate) -> Gain:
 
 
 async def _retention_of_output(context: PersonalizationContext) -> Retention | None:
+    log.info("asking this site's model general questions")
     file = context.work / _KEPT
     try:
         located = await asyncio.to_thread(stored_for_trainer, context.output, context.past.federation.load.order, file)
