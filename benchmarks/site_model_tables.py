@@ -26,6 +26,11 @@ class Setting:
     arms: Mapping[str, Row]
 
     @property
+    def default(self) -> Row:
+        """The run of today's default. Empty if there is none."""
+        return self.arms.get("default") or self.arms.get("default candidates", {})
+
+    @property
     def alone(self) -> Sites:
         """Each site's best optimizer and learning rate. Empty if none was run."""
         tried = self._of("alone")
@@ -35,7 +40,7 @@ class Setting:
     @property
     def models(self) -> dict[str, Sites]:
         """The compared models by title. Those that were not run are empty."""
-        own = (self.arms.get("default") or self.arms.get(EARLIER, {})).get("sites", {})
+        own = (self.default or self.arms.get(EARLIER, {})).get("sites", {})
         return {
             BASE: self.best("base"),
             ALONE: self.alone,

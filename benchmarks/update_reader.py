@@ -1,4 +1,4 @@
-"""Which names can be listed from the default's updates: `python -m benchmarks.token_recovery --updates`.
+"""Which names can be listed from recipe 5's updates: `python -m benchmarks.token_recovery --updates`.
 
 Sites train SmolLM2 at rank 64 on short invented records. Each has a name that occurs nowhere else, in its prompt or in
 its answer. The reader has the base model and the initial adapter, and knows no record. The rows by which a lora_A
@@ -7,6 +7,7 @@ them. It reads the columns of a lora_B against the output embeddings in the same
 
 An arm is `round SITES RECORDS` for one round with so many records per site, or `export SITES RECORDS` for the adapter
 after three passes in planned rounds. Both take changes such as `training.freeze_token_layers=false`.
+Otherwise, the token layers are frozen, the shrinkage is `share`, and there is no replay.
 """
 
 import random
@@ -261,6 +262,8 @@ def _manifest(work: TorchWork, num_sites: int, changes: Sequence[str], *, is_one
     settings["adapter"]["target_modules"] = ["all-linear"]
     settings["model"] = {"base_model": MODEL, "task": _TASK}
     settings["rounds"] = {"evaluate_every": 0, "min_clients": num_sites, "passes": 3}
+    settings["training"] |= {"freeze_token_layers": True, "replay": False}
+    settings["aggregation"]["shrinkage"] = "share"
     if is_one_round:
         settings["rounds"]["num_rounds"] = 1
         settings["training"]["epoch_parts"] = 1

@@ -75,19 +75,51 @@ def test_the_table_of_what_a_site_gets_has_the_figures_of_its_file():
     ]
 
 
-def test_the_table_of_a_language_models_rules_has_the_figures_of_its_file():
-    rows = [json.loads(line) for line in (ROOT / "docs/results/language-rules.jsonl").read_text().splitlines()]
+def rows_in(name):
+    return [json.loads(line) for line in (ROOT / "docs/results" / name).read_text().splitlines()]
 
-    def cells(row):
-        sites = row["sites"]
-        others = {name: site for name, site in sites.items() if name != "software"}
-        losses = mean(sites, "validation"), mean(others, "validation"), mean(sites, "test")
-        return [*(f"{loss:.3f}" for loss in losses), f"{100 * mean(sites, 'right'):.1f}", f"{row['megabytes']:.0f}"]
 
-    found = table_rows(BENCHMARKS, "Source and changed setting")
-    assert [[re.findall(r"`(.*?)`", label), *rest] for label, *rest in found] == [
-        [[row["source"], *row["arm"].split()[3:]], *cells(row)] for row in rows
+def rule_rows():
+    """Return each change's cells, relative to the unchanged runs with the same seeds."""
+    runs = {}
+    for row in (row for row in rows_in("language-rules.jsonl") if row["arm"].startswith("default")):
+        words, _, seed = row["arm"].replace(" training.freeze_token_layers=true", "").partition(" rounds.seed=")
+        runs.setdefault(" ".join(words.split()[3:]), {}).setdefault(row["source"], {})[seed] = row
+
+    def change(words, source):
+        seeds = runs[words][source]
+        own, usual = (fmean(mean(runs[each][source][n]["sites"], "validation") for n in seeds) for each in (words, ""))
+        return f"{100 * (own / usual - 1):+.1f}" + f" ({len(seeds)} seeds)" * (len(seeds) > 1)
+
+    def rest(seeds):
+        right = fmean(mean(row["sites"], "right") for row in seeds.values())
+        return f"{100 * right:.1f}", f"{seeds['']['megabytes']:.0f}"
+
+    return [
+        [f"`{words}`" if words else "none", change(words, "multidogo"), change(words, "e2e"), *rest(own["multidogo"])]
+        for words, own in sorted(runs.items())
     ]
+
+
+def local_pass_rows():
+    run = published()["EleutherAI/pythia-14m", "multidogo", 2000].default
+    sites = [site["candidates"] for site in run["sites"].values()]
+    keys = "validation", "others_validation", "test", "kept"
+    return [[name, *(f"{fmean(site[name][key] for site in sites):.3f}" for key in keys)] for name in sites[0]]
+
+
+def forgetting_rows():
+    def cells(figures):
+        kept = (f"{sum(figures[name]['kept'])} of {sum(figures[name]['base'])}" for name in ("built_in", "unseen"))
+        return [*kept, *(f"{figures[name]:.3f}" for name in ("gsm8k", "own", "others"))]
+
+    return [cells(figures) for row in rows_in("forgetting.jsonl") for figures in row["models"].values()]
+
+
+def test_the_tables_of_rules_local_passes_and_forgetting_have_the_figures_of_their_files():
+    assert table_rows(BENCHMARKS, "Changed setting") == rule_rows()
+    assert table_rows(BENCHMARKS, "Candidate") == local_pass_rows()
+    assert [row[1:] for row in table_rows(RESULTS, "Data and model")] == forgetting_rows()
 
 
 def test_the_table_of_modes_has_the_figures_of_its_file():

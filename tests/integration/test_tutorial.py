@@ -89,3 +89,4 @@ def test_the_quickstart_ends_with_a_chat_with_the_sites_own_model(tmp_path):
     output = run_in_bash(commands + "\n".join([*afterwards, "wait"]), tmp_path)
 
     assert "Change PIN" in output.partition("using bank-a/home")[2]
+    assert "Paris" in output.partition("using bank-a/home")[2]
