@@ -96,7 +96,7 @@ PURE_MAY_USE = frozenset(
     | {"raflora.common.text.durations", "raflora.common.recipe.round_plan", "raflora.common.recipe.partial_training"}
     | {"raflora.common.reports.protection", "raflora.common.reports.combined_metrics", "raflora.common.modes"}
     | {"raflora.common.recipe.versions", "raflora.common.recipe.skipping", "raflora.common.lora.training_plan"}
-    | {"raflora.common.changes.references", "raflora.common.recipe.momentum"}
+    | {"raflora.common.changes.references", "raflora.common.recipe.momentum", "raflora.common.reports.retention"}
 )
 # Standard library modules that a pure function must not use.
 IMPURE = frozenset(

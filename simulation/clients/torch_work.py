@@ -43,8 +43,8 @@ from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, text_
 from raflora.worker.trainer.measuring.head_statistics import collect_statistics
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
-from raflora.worker.trainer.replay.loss import Conversations
 from raflora.worker.trainer.replay.source import ReplaySource
+from raflora.worker.trainer.replay_step import Conversations
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.tasks.language.general_chat import general_chat
 from raflora.worker.trainer.tasks.record_scores import linearized

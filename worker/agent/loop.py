@@ -279,8 +279,7 @@ class Agent:
         counts = await self._count(handshake, config, loaded)
         told = replace(loaded, num_examples=counts.train, num_test_examples=counts.test) if counts else loaded
         sends_sketch = BASIS_SKETCH.name in offer.sent
-        sends_statistics = layer is not None or sends_sketch
-        profile = _profile_of(settled, told, max_rank, sends_statistics=sends_statistics, of_sums=is_private)
+        profile = _profile_of(settled, told, max_rank, sends_statistics=bool(layer or sends_sketch), of_sums=is_private)
         profile = replace(profile, min_round_examples=policy.min_round_examples(config, handshake))
         profile = replace(profile, batched_examples=loaded.batched_examples if config.policy.privacy is None else 0)
         profile = replace(profile, scores_answers=scores_answers(offer, loaded.preprocessing))

@@ -37,9 +37,9 @@ from raflora.worker.agent.personalization.history import (
     record_result,
 )
 from raflora.worker.agent.personalization.missed_rounds import note_missed_rounds
+from raflora.worker.agent.personalization.retention import check_retention
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.site_model import site_model
-from raflora.worker.agent.retention import check_retention
 from raflora.worker.model_record import record_in
 from raflora.worker.trainer_protocol import CheckRetention, Evaluate, Load, Loaded
 

@@ -91,7 +91,7 @@ if TYPE_CHECKING:
     from raflora.worker.trainer.dry_run import DryRunSetup
     from raflora.worker.trainer.measuring.retention import RetentionCheck
     from raflora.worker.trainer.model.adapter import AdaptedModel
-    from raflora.worker.trainer.replay.loss import Conversations
+    from raflora.worker.trainer.replay_step import Conversations
     from raflora.worker.trainer.slice_training import SliceTask
     from raflora.worker.trainer.tasks.language.general_chat import GeneralChat
     from raflora.worker.trainer.tasks.task import Preparation
@@ -245,37 +245,35 @@ class _Trainer:
         from raflora.worker.trainer.model.adapter import load_model  # noqa: PLC0415
         from raflora.worker.trainer.model.preprocessing import preprocessing_digests, with_chat_default  # noqa: PLC0415
 
+        order = request.order
         config, asked = launched.process_settings(config, self._group)
         is_private = config.policy.privacy is not None and not config.evaluator
         model = load_within_memory(
             lambda: load_model(
                 config.model,
-                request.order,
+                order,
                 launched.sharding_of(asked, self._group),
-                is_private=is_private or request.order.has_noised_sums,
+                is_private=is_private or order.has_noised_sums,
                 digest_cache=_digest_cache(config),
             ),
-            lora_rank=request.order.lora_rank,
+            lora_rank=order.lora_rank,
             device=config.model.device,
         )
         if is_private:  # before the agent records anything in the privacy ledger
-            config = _tried_for_privacy(config, model, request.order)
+            config = _tried_for_privacy(config, model, order)
         launched.log_ignored_options(asked, model, self._group)
         base_folder = model.folder
-        model.folder = with_chat_template(model.folder, request.order.chat_template, config.state_dir / "tokenizer")
-        config = with_chat_default(config, request.order, model.folder)
+        model.folder = with_chat_template(model.folder, order.chat_template, config.state_dir / "tokenizer")
+        config = with_chat_default(config, order, model.folder)
         preparation, data, records = load_site_data(config, model, request, is_first=self._is_first)
-        preprocessing = data.preprocessing
         token_layers = tuple(sorted(model.token_layers)) if request.lists_token_layers else None
         if config.model.keep_frozen:
             from raflora.worker.trainer.activation_cache import keep_frozen  # noqa: PLC0415
 
             preparation, data = keep_frozen(model, preparation, data, self._size)
         limits = MicroBatch(config.batch_size), MicroBatch()
-        self._session = _Session(
-            config, model, preparation, data, records, request.order.seed, *limits, request.order.has_reference
-        )
-        self._session = self._with_chat(self._session, request, base_folder)
+        session = _Session(config, model, preparation, data, records, order.seed, *limits, order.has_reference)
+        self._session = self._with_chat(session, request, base_folder)
         # The Trainer collects garbage every round; freeze the long-lived objects so that they are not scanned.
         gc.collect()
         gc.freeze()
@@ -291,7 +289,7 @@ class _Trainer:
             reading=preprocessing_digests(model, config.data.image_size),
             class_counts=data.class_counts,
             summary=data.summary,
-            preprocessing=preprocessing,
+            preprocessing=data.preprocessing,
             opt_outs=data.opt_outs,
             num_records=data.count_units(per_person=False),
             num_groups=data.count_units(per_person=True),

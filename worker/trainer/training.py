@@ -46,7 +46,7 @@ from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
 from raflora.worker.trainer.optim.step import muon_for_cores
 from raflora.worker.trainer.optim.whitening import InputWhitening
 from raflora.worker.trainer.out_of_memory import largest_divisor
-from raflora.worker.trainer.replay.loss import Conversations, ReplayStep
+from raflora.worker.trainer.replay_step import Conversations, ReplayStep
 from raflora.worker.trainer.tasks.subsets import subset_of
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.tasks.trainers import ExactTrainer

@@ -42,6 +42,7 @@ from raflora.worker.agent.personalization.messages import (
     rare_classes_note,
 )
 from raflora.worker.agent.personalization.progress import ProgressReporter
+from raflora.worker.agent.personalization.retention import check_retention
 from raflora.worker.agent.personalization.selection import FEW_RECORDS, Outcomes, Personalization, choose, share
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.site_model import (
@@ -53,7 +54,6 @@ from raflora.worker.agent.personalization.site_model import (
     write_sources,
 )
 from raflora.worker.agent.personalization.training import CandidateTraining
-from raflora.worker.agent.retention import check_retention
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.trainer_protocol import CheckRetention, Evaluate
 

@@ -1,1 +1,1 @@
-"""Replay: a chat model also trains on conversations that its base model wrote, so that it forgets less."""
+"""The conversations that a chat model's base model writes for replay. replay_step.py trains on them."""
