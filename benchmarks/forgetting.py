@@ -44,10 +44,10 @@ from raflora.worker.agent.personalization.local_pass.plan import (
 )
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import load_data
+from raflora.worker.trainer.general_chat import general_chat
 from raflora.worker.trainer.measuring.retention import RetentionCheck
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.quiet import silence_libraries
-from raflora.worker.trainer.tasks.language.general_chat import general_chat
 from raflora.worker.trainer.tasks.task import tokenizer_in
 from raflora.worker.trainer_protocol import ModelOrder
 

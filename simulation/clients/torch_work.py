@@ -38,6 +38,7 @@ from raflora.simulation.data.prepare import PreparedExperiment
 from raflora.worker.data.loading import Example
 from raflora.worker.trainer.dp.sums import SUM_BATCH, Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
+from raflora.worker.trainer.general_chat import general_chat
 from raflora.worker.trainer.measuring.basis_sketch import collect_sketch
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, text_terms
 from raflora.worker.trainer.measuring.head_statistics import collect_statistics
@@ -46,7 +47,6 @@ from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.replay.source import ReplaySource
 from raflora.worker.trainer.replay_step import Conversations
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
-from raflora.worker.trainer.tasks.language.general_chat import general_chat
 from raflora.worker.trainer.tasks.record_scores import linearized
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.time_limit import StopInTime

@@ -15,10 +15,10 @@ from raflora.worker.config import ModelConfig
 from raflora.worker.scoring.general_questions import QUESTIONS, mentions_a_question
 from raflora.worker.trainer.checkpoint_files import CheckpointFiles
 from raflora.worker.trainer.checkpoints import Checkpoints
+from raflora.worker.trainer.general_chat import general_chat
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.replay.source import ReplaySource
 from raflora.worker.trainer.replay_step import divergence
-from raflora.worker.trainer.tasks.language.general_chat import general_chat
 from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator
 from raflora.worker.trainer.tasks.task import tokenizer_in
 from raflora.worker.trainer.training import train

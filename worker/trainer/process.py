@@ -89,11 +89,11 @@ if TYPE_CHECKING:
     from raflora.worker.trainer.checkpoint_files import CheckpointFiles
     from raflora.worker.trainer.distributed.group import Group
     from raflora.worker.trainer.dry_run import DryRunSetup
+    from raflora.worker.trainer.general_chat import GeneralChat
     from raflora.worker.trainer.measuring.retention import RetentionCheck
     from raflora.worker.trainer.model.adapter import AdaptedModel
     from raflora.worker.trainer.replay_step import Conversations
     from raflora.worker.trainer.slice_training import SliceTask
-    from raflora.worker.trainer.tasks.language.general_chat import GeneralChat
     from raflora.worker.trainer.tasks.task import Preparation
     from raflora.worker.trainer.training import WorkOutcome
 
@@ -302,8 +302,8 @@ class _Trainer:
     def _with_chat(self, session: _Session, request: Load, base_folder: Path) -> _Session:
         """Add a chat model's format, and its conversations if the federation uses replay."""
         from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
+        from raflora.worker.trainer.general_chat import site_chat  # noqa: PLC0415
         from raflora.worker.trainer.replay.source import BATCH, ReplaySource, log_limits  # noqa: PLC0415
-        from raflora.worker.trainer.tasks.language.general_chat import site_chat  # noqa: PLC0415
 
         config = session.config
         data = session.data
@@ -708,8 +708,8 @@ class _Trainer:
         return Evaluated(sample.num_records, sums={ANSWER_SCORES: sample.total(before=before, after=after)})
 
     def _check_retention(self, request: CheckRetention) -> Evaluated:
+        from raflora.worker.trainer.general_chat import general_chat  # noqa: PLC0415
         from raflora.worker.trainer.measuring.retention import BATCH, RetentionCheck  # noqa: PLC0415
-        from raflora.worker.trainer.tasks.language.general_chat import general_chat  # noqa: PLC0415
 
         session = self._load_slice(request.given)
         model = session.model

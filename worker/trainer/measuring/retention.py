@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 from raflora.common.reports.retention import SKILLS, Retention
 from raflora.worker.scoring.general_questions import MAX_NEW_TOKENS, QUESTIONS, GeneralQuestion
+from raflora.worker.trainer.general_chat import GeneralChat
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, LanguageModel, generate
 from raflora.worker.trainer.modes import adapters_off
-from raflora.worker.trainer.tasks.language.general_chat import GeneralChat
 from raflora.worker.trainer.training import Report
 
 BATCH = 32

@@ -20,10 +20,10 @@ from raflora.common.system.durable import write_durably
 from raflora.worker.data.loading import Example
 from raflora.worker.scoring.general_questions import mentions_a_question
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
+from raflora.worker.trainer.general_chat import GeneralChat
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.replay.writing import write_conversations
 from raflora.worker.trainer.replay_step import Conversations
-from raflora.worker.trainer.tasks.language.general_chat import GeneralChat
 from raflora.worker.trainer_protocol import REPLAY_FILE
 
 BATCH = 32

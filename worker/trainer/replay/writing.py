@@ -11,12 +11,12 @@ from typing import Any
 import torch
 from transformers import GenerationConfig, LogitsProcessor, LogitsProcessorList
 
+from raflora.worker.trainer.general_chat import GeneralChat
 from raflora.worker.trainer.measuring.generation import default_generation_config
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
 from raflora.worker.trainer.replay.openings import draw_opening
 from raflora.worker.trainer.replay_step import Conversations
-from raflora.worker.trainer.tasks.language.general_chat import GeneralChat
 from raflora.worker.trainer.tasks.task import longest_input
 
 _MIN_TOKENS = 20  # of a first question and its answer
