@@ -16,8 +16,8 @@ def published() -> dict[tuple[str, str, int], Setting]:
 
 
 def largest_run() -> Setting:
-    """Return the chat model's run with the most records."""
-    return [setting for (model, _, _), setting in published().items() if model == CHAT_MODEL][-1]
+    """Return the chat model's run of today's default with the most records."""
+    return [setting for (model, _, _), setting in published().items() if model == CHAT_MODEL and setting.default][-1]
 
 
 def right_answers() -> dict[str, float]:

@@ -141,7 +141,7 @@ def test_the_table_of_modes_has_the_figures_of_its_file():
 def test_the_headline_has_the_figures_of_the_chart():
     shares = right_answers()
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    gain = shares[OWN] - 100 * mean(largest_run().alone, "right")
+    gain = shares[OWN] - max(share for title, share in shares.items() if title.startswith(ALONE))
     assert f"adds {gain:.0f} points" in readme
     own, alone = (mean(largest_run().models[title], "test") for title in (OWN, ALONE))
     assert f"loss by {100 * (1 - own / alone):.0f} %" in readme
