@@ -201,6 +201,7 @@ def init(
             access.write_identity("operator", Role.OPERATOR, ACCESS_DAYS, part, again=True)
     if settings not in found:
         sweep_parts(folder, of=settings.name)
+        sweep_parts(folder, of=LOCATION_FILE)
         write_durably(folder / LOCATION_FILE, bytes(folder))
         note_base(folder, subject.model)
         write_durably(settings, text.encode())

@@ -159,7 +159,12 @@ async def test_a_killed_init_resumes_with_if_missing(tmp_path: Path, lives: Live
         again = await lives.command("init", folder, *command)
         assert again.ended.result() == ExitCode.OK, again.said
         check_initialised(folder, is_whole=True)
-        assert sorted(path.name for path in folder.iterdir()) == ["authority", "federation.toml", "operator"]
+        assert sorted(path.name for path in folder.iterdir()) == [
+            ".created-in",
+            "authority",
+            "federation.toml",
+            "operator",
+        ]
         no_parts_in(folder)
 
     await at_each(range(1, len(steps) + 1), scene)
