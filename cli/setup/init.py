@@ -200,12 +200,18 @@ def init(
         with _atomic_folder(operator) as part:
             access.write_identity("operator", Role.OPERATOR, ACCESS_DAYS, part, again=True)
     if settings not in found:
-        sweep_parts(folder, of=settings.name)
-        sweep_parts(folder, of=LOCATION_FILE)
-        write_durably(folder / LOCATION_FILE, bytes(folder))
-        note_base(folder, subject.model)
-        write_durably(settings, text.encode())
+        _write_settings(settings, text, subject.model)
     _print_next_steps(note, text, given)
+
+
+def _write_settings(settings: Path, text: str, model: str) -> None:
+    """Write the settings last, after the notes of where the folder and its base model are."""
+    folder = settings.parent
+    sweep_parts(folder, of=settings.name)
+    sweep_parts(folder, of=LOCATION_FILE)
+    write_durably(folder / LOCATION_FILE, bytes(folder))
+    note_base(folder, model)
+    write_durably(settings, text.encode())
 
 
 def _notes_on(settings: Mapping[str, Any]) -> Iterator[str]:
