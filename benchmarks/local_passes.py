@@ -18,6 +18,7 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     choose_by_loss,
     interpolated,
 )
+from raflora.worker.agent.personalization.local_pass.ranks import with_slice_of
 from raflora.worker.agent.personalization.recipe import single_run
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 
@@ -54,10 +55,14 @@ def _candidates(site: SimulatedSite, received: SiteAdapter, planned: LocalPlan) 
     update = site.train(received, planned.own)
     slower = site.train(received, single_run(plan, plan.learning_rate / 2, plan.local_steps))
     shorter = site.train(received, single_run(plan, plan.learning_rate, plan.local_steps // 2))
+    whole = with_slice_of(received.rank, received, scaling=site.scaling)
+    unlimited = site.train(whole, planned.own) if received.remainder else update
     return {
-        **{fraction_name(each): interpolated(received, update, each) for each in sorted({*FRACTIONS, 0.25, 1.0})},
-        "half the rate": interpolated(received, slower, USUAL_FRACTION),
-        "half the steps": interpolated(received, shorter, USUAL_FRACTION),
+        **{fraction_name(each): site.candidate(received, update, each) for each in sorted({*FRACTIONS, 0.25, 1.0})},
+        "half the rate": site.candidate(received, slower, USUAL_FRACTION),
+        "half the steps": site.candidate(received, shorter, USUAL_FRACTION),
+        "not truncated": interpolated(received, update, USUAL_FRACTION),
+        "at the global rank": site.candidate(whole, unlimited, USUAL_FRACTION),
         Kept.ALONE: site.train_alone(planned.alone, received.rank),
     }
 

@@ -17,13 +17,14 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     interpolated,
     untrained,
 )
+from raflora.worker.agent.personalization.local_pass.ranks import truncated
 from raflora.worker.agent.personalization.recipe import Stage
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 
 
 @dataclass(frozen=True)
 class SimulatedSite:
-    """A client with the model that trains for it."""
+    """A client with the model that trains for it. Its rank is the highest that fits, also in the local pass."""
 
     work: LocalWork
     client: SimulatedClient
@@ -35,11 +36,11 @@ class SimulatedSite:
         """Return the choice and the candidates. These lack an adapter whose training has diverged."""
         try:
             update = self.train(received, own)
-            losses = {each: self._losses(interpolated(received, update, each)) for each in FRACTIONS}
+            losses = {each: self._losses(self.candidate(received, update, each)) for each in FRACTIONS}
         except WorkDiverged:
             return Choice(Kept.TOGETHER), {Kept.TOGETHER: received}
         choice = choose_by_loss(losses)
-        found = {Kept.TOGETHER: received, Kept.HOME: interpolated(received, update, choice.fraction)}
+        found = {Kept.TOGETHER: received, Kept.HOME: self.candidate(received, update, choice.fraction)}
         if alone is not None:
             with suppress(WorkDiverged):
                 baseline = self.train_alone(alone, received.rank)
@@ -50,7 +51,11 @@ class SimulatedSite:
     def train_alone(self, stage: Stage, global_rank: int) -> SiteAdapter:
         """Train from the base model. Raises WorkDiverged."""
         start = untrained(self.work.spec, rank=self.client.rank, global_rank=global_rank)
-        return interpolated(start, self.train(start, stage), 1.0)
+        return self.candidate(start, self.train(start, stage), 1.0)
+
+    def candidate(self, start: SiteAdapter, update: Adapter, fraction: float) -> SiteAdapter:
+        """Return the model that has this fraction of a run's change, at the global rank."""
+        return truncated(interpolated(start, update, fraction), start.rank, scaling=self.scaling)
 
     def scores(self, candidate: SiteAdapter, examples: Indices) -> ExampleScores:
         """Score each of these examples. Raises WorkDiverged."""

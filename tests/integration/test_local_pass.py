@@ -100,7 +100,7 @@ def check_the_simulation_trains_the_same_baseline(site):
     assert sorted(validation + test) == [[n] for n in range(30)]
     client = SimulatedClient("a", 2, np.arange(len(data.train)), np.arange(0))
     simulated = SimulatedSite(TorchWork(model, Examples(data.train, (), preparation.collator)), client)
-    start = untrained(model.spec, rank=2, global_rank=past.federation.global_rank)
+    start = untrained(model.spec, rank=past.federation.global_rank, global_rank=past.federation.global_rank)
     assert encode(simulated.train(start, plan_for(past.rounds, len(data.train)).alone)) == update_of(site, "alone")
 
 
@@ -150,6 +150,26 @@ async def personalized_site(run, *settings):
         site = await joined(run, "a", 48, "compared_prompts=0", "policy.max_new_tokens=4", held_out=9)
         await asyncio.gather(work(site), work(await joined(run, "b", 48, "home=off", "compared_prompts=0")))
     return site
+
+
+def trained_rank(site, name):
+    return next(len(each) for key, each in load(update_of(site, name)).items() if "lora_A" in key)
+
+
+@pytest.mark.parametrize("how", ["raise", "kill"])
+async def test_the_local_pass_trains_the_highest_rank_that_fits_and_the_model_has_the_global_rank(run, capsys, how):
+    config = await initialized(run, (), "rounds.num_rounds=1", "evaluation.scored_answers=0", "adapter.global_rank=16")
+    async with serving(config):
+        site = await joined(run, "a", 48, "compared_prompts=0", "policy.max_new_tokens=4", held_out=9)
+        other = await joined(run, "b", 48, "home=off", "compared_prompts=0")
+        await asyncio.gather(work(site, with_torch("tests.short_of_memory_trainer", "5", how)), work(other))
+    assert "Rank 8 does not fit in memory, so the local pass trains rank 4" in capsys.readouterr().err
+    assert {each.update.rank for each in stored(config).history[0].contributions} == {2}
+    assert (trained_rank(site, "home"), trained_rank(site, "alone")) == (4, 4)
+    assert json.loads((site.state_dir / "home/adapter_config.json").read_text())["r"] == 16
+
+    await run("personalize", "a", "--set", "data.test=b-test.jsonl")
+    assert trained_rank(site, "home") == 4, "scoring on a larger device trains nothing again"
 
 
 async def test_a_candidate_without_a_finite_validation_loss_is_left_out(run):

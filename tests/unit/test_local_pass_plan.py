@@ -21,6 +21,7 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     plan_for,
     reconsidered,
 )
+from raflora.worker.agent.personalization.local_pass.ranks import ranks_to_try, truncated, with_slice_of
 from raflora.worker.agent.personalization.local_pass.report import gain_of
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import mean_difference
@@ -69,6 +70,38 @@ def test_the_export_computes_the_trained_slice_the_remainder_and_the_core():
     np.testing.assert_allclose(2 * found.lora_B @ found.lora_A, expected, atol=1e-4)
     assert found.rank == 6
     assert (np.diff(np.linalg.norm(found.lora_B, axis=0)) <= 0).all()
+
+
+@pytest.mark.parametrize(("own", "whole", "ranks"), [(4, 32, [32, 16, 8, 4]), (6, 20, [20, 10, 6]), (8, 8, [8])])
+def test_the_pass_tries_falling_ranks_down_to_that_of_the_rounds(own, whole, ranks):
+    assert ranks_to_try(own=own, whole=whole) == ranks
+
+
+def held_of_rank_six():
+    random = np.random.default_rng(0)
+    inputs, outputs = (random.standard_normal(shape).astype(np.float32) for shape in ((6, 9), (7, 6)))
+    return SiteAdapter.divided(Adapter({"q": Factors(inputs, outputs)}, {}), 2, scaling=2.0), outputs @ inputs
+
+
+def function_of(held):
+    factors = with_remainder(held.adapter, held.remainder, scaling=2.0).modules["q"]
+    return 2 * factors.lora_B @ factors.lora_A
+
+
+@pytest.mark.parametrize("rank", [2, 4, 6])
+def test_a_larger_slice_computes_the_same(rank):
+    held, expected = held_of_rank_six()
+    wider = with_slice_of(rank, held, scaling=2.0)
+    assert (wider.adapter.rank, wider.rank, bool(wider.remainder)) == (rank, 6, rank < 6)
+    np.testing.assert_allclose(function_of(wider), expected, atol=1e-5)
+
+
+def test_a_model_is_truncated_to_its_strongest_directions():
+    held, whole = held_of_rank_six()
+    left, strengths, right = np.linalg.svd(whole)
+    model = truncated(held, 4, scaling=2.0)
+    assert (model.adapter.rank, model.rank) == (2, 4)
+    np.testing.assert_allclose(function_of(model), left[:, :4] * strengths[:4] @ right[:4], atol=1e-4)
 
 
 @pytest.mark.parametrize(

@@ -3,9 +3,12 @@
 RUN/NAME-STEPS.safetensors    the update of a finished run
 RUN/NAME-STEPS/               the checkpoints of an unfinished one
 RUN/loaded/                   the candidates as the trainer reads them, until personalization ends
+
+STEPS is followed by -rank-N if the run trains a higher rank than the site's rounds.
 """
 
 import asyncio
+import re
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -31,6 +34,15 @@ class Candidates:
     context: PersonalizationContext
     folder: Path
     scaling: float
+    raised_rank: int = 0  # that they train, if it is higher than in the rounds
+
+    def has_begun(self, name: str) -> bool:
+        """Return whether a run of any length has left an update or a checkpoint."""
+        return any(re.fullmatch(rf"{name}-\d+{self._rank_suffix}", path.stem) for path in self.folder.glob("*"))
+
+    def delete_checkpoints(self, name: str, stage: Stage) -> None:
+        """Delete the checkpoints of a run that has finished or cannot finish."""
+        shutil.rmtree(self._update_file(name, stage).with_suffix(""), ignore_errors=True)
 
     def is_trained(self, name: str, stage: Stage) -> bool:
         """Return whether this run has finished before."""
@@ -39,7 +51,6 @@ class Candidates:
     async def train(self, name: str, start: SiteAdapter, stage: Stage, on_step: Callable[[int], None]) -> Adapter:
         """Run or resume a stage, and return its update. Raises TaskFailed or TrainerDied."""
         path = self._update_file(name, stage)
-        checkpoints = path.with_suffix("")
         if not path.exists():
             given = await self.store(name, start)
             request = Train(
@@ -53,12 +64,12 @@ class Candidates:
                 extra_core_rank=start.core_rank,
                 decays=stage.decays,
                 keeps_steps=True,
-                checkpoint_dir=str(checkpoints),
+                checkpoint_dir=str(path.with_suffix("")),
             )
             async with self.context.trainer.turn("home"):
                 await self.context.trainer.train(request, lambda made: on_step(made.step))
             await asyncio.to_thread(rename_durably, Path(request.update_path), path)
-        await asyncio.to_thread(shutil.rmtree, checkpoints, ignore_errors=True)
+        await asyncio.to_thread(self.delete_checkpoints, name, stage)
         spec = self.context.spec
         layout = Layout(slice_and_core_spec(spec, start.core_rank) if start.core_rank else spec, start.adapter.rank)
         return await asyncio.to_thread(lambda: decode(path.read_bytes(), layout, "this site's adapter"))
@@ -87,8 +98,12 @@ class Candidates:
         """Delete what `store` has written. The updates stay, to be scored on other records."""
         shutil.rmtree(self.folder / "loaded", ignore_errors=True)
 
+    @property
+    def _rank_suffix(self) -> str:
+        return f"-rank-{self.raised_rank}" if self.raised_rank else ""
+
     def _update_file(self, name: str, stage: Stage) -> Path:
-        return self.folder / f"{name}-{stage.plan.local_steps}.safetensors"
+        return self.folder / f"{name}-{stage.plan.local_steps}{self._rank_suffix}.safetensors"
 
     def _write(self, name: str, adapter: Adapter) -> str:
         path = self.folder / "loaded" / f"{name}.safetensors"

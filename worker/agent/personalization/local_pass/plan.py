@@ -6,6 +6,7 @@ The agent, the simulation and the benchmarks execute this plan. docs/decisions/0
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import ceil, inf
+from typing import Self
 
 import numpy as np
 
@@ -34,6 +35,12 @@ class SiteAdapter:
 
     adapter: Adapter
     remainder: Remainder
+
+    @classmethod
+    def divided(cls, whole: Adapter, rank: int, *, scaling: float) -> Self:
+        """Divide an effective adapter for a site that trains `rank` directions, and multiplies them by `scaling`."""
+        rest = {name: Factors(each.lora_A[rank:], each.lora_B[:, rank:]) for name, each in whole.modules.items()}
+        return cls(slice_adapter(whole, rank, scaling=scaling), rest if rank < whole.rank else {})
 
     @property
     def rank(self) -> int:
@@ -81,9 +88,7 @@ def local_steps(num_examples: int, batch_size: int) -> int:
 
 def untrained(spec: AdapterSpec, *, rank: int, global_rank: int) -> SiteAdapter:
     """Return the start of the local-only baseline, which gets as many directions as the site had in the federation."""
-    whole = initial_adapter(spec, global_rank, 0)
-    rest = {name: Factors(each.lora_A[rank:], each.lora_B[:, rank:]) for name, each in whole.modules.items()}
-    return SiteAdapter(slice_adapter(whole, rank, scaling=1.0), rest if rank < global_rank else {})
+    return SiteAdapter.divided(initial_adapter(spec, global_rank, 0), rank, scaling=1.0)
 
 
 def interpolated(start: SiteAdapter, update: Adapter, fraction: float) -> SiteAdapter:

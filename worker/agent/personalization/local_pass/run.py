@@ -29,11 +29,12 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     reconsidered,
     untrained,
 )
+from raflora.worker.agent.personalization.local_pass.ranks import ranks_to_try, truncated, with_slice_of
 from raflora.worker.agent.personalization.progress import ProgressReporter
 from raflora.worker.agent.personalization.recipe import Stage
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import too_few_to_compare
-from raflora.worker.agent.supervision.process import TaskFailed
+from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.trainer_protocol import TEST, UNDIVIDED, VALIDATION, Evaluate, Evaluated
 
 _NO_SPEED = "This site has trained no round, so its speed is unknown, and max_personalization_seconds cannot apply."
@@ -49,12 +50,16 @@ class LocalPass:
         self._model = model
         self._context = context
         self._received = received
-        self._candidates = Candidates(context, folder, received.scaling)
+        self._folder = folder
+        self._global_rank = received.remainder.global_rank if received.remainder else received.lora_rank
+        ranks = ranks_to_try(own=received.lora_rank, whole=self._global_rank)
+        self._rank = min((rank for rank in ranks if self._candidates_at(rank).has_begun(Kept.HOME)), default=ranks[0])
         self._progress = ProgressReporter(context.config.state_dir, context.seconds_per_step)
         self._compares = context.loaded.num_test_examples > too_few_to_compare(has_local_pass=True)
         self._located: dict[str, Evaluate] = {Kept.TOGETHER: received}
         self._losses: dict[float, Sequence[float]] = {}
         self._notes: list[str] = []
+        self._has_stepped = False  # in the current attempt at a run
 
     async def run(self) -> Gain:
         """Write the output folder and the page, and return the gain. Raises TaskFailed or TrainerDied."""
@@ -63,6 +68,14 @@ class LocalPass:
         finally:
             self._progress.end()
             await asyncio.to_thread(self._candidates.delete_stored)
+
+    @property
+    def _candidates(self) -> Candidates:
+        return self._candidates_at(self._rank)
+
+    def _candidates_at(self, rank: int) -> Candidates:
+        received = self._received
+        return Candidates(self._context, self._folder, received.scaling, rank if rank > received.lora_rank else 0)
 
     async def _run(self) -> Gain:
         own, alone = self._stages()
@@ -114,9 +127,8 @@ class LocalPass:
         return own, None
 
     async def _personalize(self, stage: Stage) -> Choice:
-        start = SiteAdapter(*await asyncio.to_thread(read_result, self._received, self._context.spec))
         try:
-            update = await self._train(Kept.HOME, start, stage, "training on at home")
+            start, update = await self._train_highest_rank(stage)
             for fraction in FRACTIONS if self._context.loaded.num_test_examples else ():
                 located = await self._store(Kept.HOME, start, update, fraction) if fraction else self._received
                 self._losses[fraction] = await self._validation_losses(located)
@@ -128,13 +140,33 @@ class LocalPass:
         await self._store(Kept.HOME, start, update, choice.fraction)
         return choice
 
+    async def _train_highest_rank(self, stage: Stage) -> tuple[SiteAdapter, Adapter]:
+        """Return the start and the update of the pass. It uploads nothing, so only the memory limits its rank."""
+        received = self._received
+        held = SiteAdapter(*await asyncio.to_thread(read_result, received, self._context.spec))
+        while True:
+            start = await asyncio.to_thread(with_slice_of, self._rank, held, scaling=received.scaling)
+            try:
+                return start, await self._train(Kept.HOME, start, stage, "training on at home")
+            except (TaskFailed, TrainerDied) as error:
+                if self._rank == received.lora_rank or not self._lacks_memory(error):
+                    raise
+            await asyncio.to_thread(self._candidates.delete_checkpoints, Kept.HOME, stage)
+            too_high = self._rank
+            self._rank = ranks_to_try(own=received.lora_rank, whole=too_high)[1]
+            self._progress.answer(
+                f"Rank {too_high} does not fit in memory, so the local pass trains rank {self._rank}."
+            )
+
+    def _lacks_memory(self, error: TaskFailed | TrainerDied) -> bool:
+        """Without a GPU, the kernel kills a trainer that lacks memory. Other kills rarely precede the first step."""
+        return error.word == "out_of_memory" if isinstance(error, TaskFailed) else not self._has_stepped
+
     async def _add_baselines(self, stage: Stage | None, choice: Choice) -> Choice:
         """Add the base model and any local-only adapter to the candidates, and return the final choice."""
         if not self._compares:
             return choice
-        rank = self._received.lora_rank
-        whole = self._received.remainder.global_rank if self._received.remainder else rank
-        start = await asyncio.to_thread(untrained, self._context.spec, rank=rank, global_rank=whole)
+        start = await asyncio.to_thread(untrained, self._context.spec, rank=self._rank, global_rank=self._global_rank)
         self._located[BASE] = replace(await self._candidates.store(BASE, replace(start, remainder={})), is_base=True)
         if stage is None:
             return choice
@@ -152,7 +184,12 @@ class LocalPass:
     async def _train(self, name: Kept, start: SiteAdapter, stage: Stage, phase: str) -> Adapter:
         if not self._candidates.is_trained(name, stage):
             self._progress.begin(phase, [stage.plan.local_steps])
-        return await self._candidates.train(name, start, stage, lambda step: self._progress.at(0, step))
+        self._has_stepped = False
+        return await self._candidates.train(name, start, stage, self._on_step)
+
+    def _on_step(self, step: int) -> None:
+        self._has_stepped = True
+        self._progress.at(0, step)
 
     def _drop_diverged(self, name: Kept, error: TaskFailed) -> None:
         """Leave out a candidate whose training or validation loss is not finite. Raises any other error again."""
@@ -162,7 +199,8 @@ class LocalPass:
         self._notes.append(f"The training of the {TITLES[name].lower()} diverged.")
 
     async def _store(self, name: Kept, start: SiteAdapter, update: Adapter, fraction: float) -> Evaluate:
-        candidate = await asyncio.to_thread(interpolated, start, update, fraction)
+        whole = await asyncio.to_thread(interpolated, start, update, fraction)
+        candidate = await asyncio.to_thread(truncated, whole, self._global_rank, scaling=self._received.scaling)
         self._located[name] = await self._candidates.store(name, candidate)
         return self._located[name]
 
