@@ -138,6 +138,11 @@ class UpdateOptions:
     recipe: RecipeChoice = "5"
     """How the rank slices of a language model (causal-lm) are trained. Recipe 4 suits workers up to 0.6.0
     (`raflora docs recipes`). Other tasks, and private federations, have only one recipe."""
+    global_rank: Annotated[int | None, Parameter(validator=Number(gte=1, lte=4096))] = None
+    """The rank of the global adapter. The default follows from the model. A lower one trains faster on a CPU, and
+    can learn less."""
+    learning_rate: Annotated[float | None, Parameter(validator=Number(gt=0, lte=10))] = None
+    """The learning rate of the first round. The default suits most runs, but one of a few steps needs a higher one."""
 
 
 def init(
@@ -291,13 +296,26 @@ def _settings(
         defaults["training"] = re.sub(r"(?m)^learning_rate = \S+", warm_rate, defaults["training"])
     return _SETTINGS.format(
         **place,
-        **defaults,
+        **_with_given_values(defaults, updates, narrowest),
         model=sections.text,
         rounds=rounds,
         evaluation=evaluation_section(task, is_private=bool(updates.epsilon)),
         fewest=fewest if masked else 2,
         usual_rate=usual_rate,
     )
+
+
+def _with_given_values(defaults: Mapping[str, str], updates: UpdateOptions, narrowest_layer: int) -> dict[str, str]:
+    """Return the sections with the options' values. The comments on the defaults need not hold for them."""
+    sections = dict(defaults)
+    if rank := updates.global_rank:
+        if 0 < narrowest_layer < rank:
+            raise ConfigError(f"--global-rank {rank}: the narrowest adapted layer allows at most {narrowest_layer}")
+        sections["adapter"] = re.sub(r"(?m)^(#.*\n)*global_rank = .*", f"global_rank = {rank}", sections["adapter"])
+    if rate := updates.learning_rate:
+        line = f"learning_rate = {rate}"
+        sections["training"] = re.sub(r"(?m)^(#.*\n)*learning_rate = .*", line, sections["training"])
+    return sections
 
 
 def _time_limit_line(finish_in: str, updates: UpdateOptions) -> str:

@@ -28,6 +28,19 @@ def test_init_says_if_ranks_are_ignored(tmp_path, capsys, flag, ignores):
     assert ("ranks are ignored" in capsys.readouterr().out) == ignores
 
 
+@pytest.mark.parametrize("mode", ["--no-secure-aggregation", "--epsilon=8", "--method=core"])
+def test_init_writes_a_given_global_rank_and_learning_rate(tmp_path, mode):
+    config = settings_of(CoordinatorConfig, init(tmp_path, mode, "--global-rank=12", "--learning-rate=7e-3"))
+    assert (config.adapter.global_rank, config.training.learning_rate) == (12, 7e-3)
+
+
+def test_init_refuses_a_global_rank_above_the_narrowest_layer(tmp_path, capsys):
+    init(tmp_path)
+    assert main(["init", str(tmp_path / "other"), "--model", str(tmp_path), "--task=causal-lm", "--global-rank=257"])
+    assert "allows at most 256" in capsys.readouterr().err
+    assert not (tmp_path / "other").exists()
+
+
 @pytest.mark.parametrize("recipe", "45")
 def test_settings_that_only_recipe_4_uses_are_reported(tmp_path, recipe):
     file = init(tmp_path, "--recipe", recipe)

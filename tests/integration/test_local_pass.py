@@ -139,6 +139,7 @@ async def test_each_site_gets_one_model_from_the_best_round_and_a_table(run):
 
     limited = (await run("personalize", "b")).out
     assert "only 1 of its 24 steps" in limited
+    assert trained_rank(hurried, "home") == 2, "only that rank's speed is known"
     assert "Local-only adapter" not in limited
     unlimited = (await run("personalize", "b", "--set", "max_personalization_seconds=0")).out
     assert "Local-only adapter" in unlimited
@@ -157,18 +158,18 @@ def trained_rank(site, name):
 
 
 @pytest.mark.parametrize("how", ["raise", "kill"])
-async def test_the_local_pass_trains_the_highest_rank_that_fits_and_the_model_has_the_global_rank(run, capsys, how):
+async def test_the_local_pass_trains_the_highest_rank_that_fits_and_the_model_has_the_global_rank(run, how):
     config = await initialized(run, (), "rounds.num_rounds=1", "evaluation.scored_answers=0", "adapter.global_rank=16")
     async with serving(config):
         site = await joined(run, "a", 48, "compared_prompts=0", "policy.max_new_tokens=4", held_out=9)
         other = await joined(run, "b", 48, "home=off", "compared_prompts=0")
         await asyncio.gather(work(site, with_torch("tests.short_of_memory_trainer", "5", how)), work(other))
-    assert "Rank 8 does not fit in memory, so the local pass trains rank 4" in capsys.readouterr().err
-    assert {each.update.rank for each in stored(config).history[0].contributions} == {2}
+    assert {each.rank for each in stored(config).history[0].contributions} == {2}
     assert (trained_rank(site, "home"), trained_rank(site, "alone")) == (4, 4)
     assert json.loads((site.state_dir / "home/adapter_config.json").read_text())["r"] == 16
 
-    await run("personalize", "a", "--set", "data.test=b-test.jsonl")
+    scored = await run("personalize", "a", "--set", "data.test=b-test.jsonl", "--format=json")
+    assert "trained only rank 4 of 16" in json.loads(scored.out)["sentence"]
     assert trained_rank(site, "home") == 4, "scoring on a larger device trains nothing again"
 
 

@@ -5,6 +5,7 @@ from numpy.typing import NDArray
 
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.core_matrix import with_remainder
+from raflora.common.system.blas import single_threaded_blas
 
 # The weight of each update. At full weight their sum overshoots, because both have learned much the same things.
 _SHARE = 0.7
@@ -36,6 +37,7 @@ def strongest_first(adapter: Adapter) -> Adapter:
     return Adapter(modules, adapter.tensors)
 
 
+@single_threaded_blas()  # on these narrow matrices, further threads mostly spin
 def _truncated(factors: Factors, rank: int, weight: float) -> Factors:
     """Return the truncated SVD of the weighted product, without materializing it."""
     left, left_part = np.linalg.qr(factors.lora_B.astype(np.float64))

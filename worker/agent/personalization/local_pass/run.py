@@ -53,7 +53,10 @@ class LocalPass:
         self._folder = folder
         self._global_rank = received.remainder.global_rank if received.remainder else received.lora_rank
         ranks = ranks_to_try(own=received.lora_rank, whole=self._global_rank)
-        self._rank = min((rank for rank in ranks if self._candidates_at(rank).has_begun(Kept.HOME)), default=ranks[0])
+        begun = [rank for rank in ranks if self._candidates_at(rank).has_begun(Kept.HOME)]
+        # A time limit needs the speed, which is known only at the rank of the rounds.
+        usual = received.lora_rank if context.config.max_personalization_seconds else self._global_rank
+        self._rank = min(begun, default=usual)
         self._progress = ProgressReporter(context.config.state_dir, context.seconds_per_step)
         self._compares = context.loaded.num_test_examples > too_few_to_compare(has_local_pass=True)
         self._located: dict[str, Evaluate] = {Kept.TOGETHER: received}
@@ -83,8 +86,12 @@ class LocalPass:
         if not self._context.past.plans:
             self._progress.answer(_NO_SPEED)
         elif self._model is None:
-            self._progress.answer(report.time_sentence(own, alone, self._context.seconds_per_step, is_cut=is_cut))
+            words = report.time_sentence(own, alone, self._context.seconds_per_step, is_cut=is_cut)
+            is_raised = self._rank > self._received.lora_rank
+            self._progress.answer(f"{words} {report.RAISED_RANK.format(self._rank)}" if is_raised else words)
         choice = await self._personalize(own)
+        if self._rank < self._global_rank:
+            self._notes.append(report.LOWER_RANK.format(self._rank, self._global_rank))
         if self._context.output.name == HOME:
             ready = report.ready_sentence(choice)
             await asyncio.to_thread(self._export, choice.kept, ready)
