@@ -109,7 +109,8 @@ def federation_header(status: status_pb2.FederationStatus) -> Text:
     """Render two lines: the federation's description and its current state."""
     about = [plain(status.federation), plain(status.task), plain(status.base_model), plain(status.method)]
     if status.global_rank:
-        about.append(f"global rank {status.global_rank}")
+        held = f", trained at rank {status.held_rank.rank}" if status.HasField("held_rank") else ""
+        about.append(f"global rank {status.global_rank}{held}")
     header = Text(" · ".join(word for word in about if word), style="bold")
     header.append("\n")
     header.append(state_line(status))
@@ -362,7 +363,7 @@ def _client_cells(client: status_pb2.ClientSummary) -> Mapping[str, str | Text]:
     """Return the cells of one client's row, by column heading."""
     return {
         "client": plain(client.client_id),
-        ">rank": str(client.lora_rank),
+        ">rank": str(client.trained_rank or client.lora_rank),
         ">max rank": str(client.max_rank),
         "membership": _membership(client),
         ">examples": str(client.num_examples),
@@ -372,7 +373,7 @@ def _client_cells(client: status_pb2.ClientSummary) -> Mapping[str, str | Text]:
         ">memory": human_bytes(client.memory_bytes) if client.memory_bytes else NOTHING,
         ">slice": human_bytes(client.slice_bytes),
         ">last seen": human_seconds(client.silent_seconds),
-        "granted by": _granted_by(client.rank_reason),
+        "granted by": "secure sum" if client.trained_rank else _granted_by(client.rank_reason),
         "rank reason": plain(client.rank_reason) or NOTHING,
         "DP claim": f"epsilon {client.claimed_epsilon:g}" if client.claimed_epsilon else NOTHING,
         ">gain": gain_of(client),

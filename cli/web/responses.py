@@ -146,7 +146,7 @@ def _site(client: pb.ClientSummary, total: Total | None) -> dict[str, Any]:
         "id": client.client_id,
         "organisation": client.organisation,
         "membership": "not heard yet" if client.unheard else client.membership,
-        "rank": client.lora_rank,
+        "rank": client.trained_rank or client.lora_rank,
         "max_rank": client.max_rank,
         "rank_reason": client.rank_reason,
         "examples": client.num_examples,

@@ -58,6 +58,7 @@ from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
 from raflora.coordinator.servicers.handshake import handshake_response, wanted_sums
 from raflora.coordinator.servicers.streams import DownloadRequest, chunks_of_download, data_of
+from raflora.coordinator.watching.held_rank import holder_warning
 from raflora.coordinator.watching.private_quality import size_warning
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc
@@ -200,7 +201,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             self._takes_configured(request),
             takes_unbuilt=request.takes_unbuilt_slice,
         )
-        message = None if task is None else self._message_of(task)
+        message = None if task is None else self._message_of(task, request.client_id)
         if message is not None:
             await self._add_reference(message, takes_configured=self._takes_configured(request))
             reach("task.answering")
@@ -497,7 +498,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             answer_metric=wanted.answer_metric,
         )
 
-    def _message_of(self, task: Task) -> pb.Task:
+    def _message_of(self, task: Task, client_id: str) -> pb.Task:
         state = self._service.engine.state
         discarded = [record.number for record in state.history if record.is_discarded] if state.changes else []
         return pb.Task(
@@ -517,6 +518,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             transfer=None if task.transfer is None else pb.ChangeTransfer(**asdict(task.transfer)),
             steps_changed=task.steps_changed,
             rank_reason=task.rank_reason,
+            rank_warning=holder_warning(state, client_id) if task.kind is Kind.TRAIN else "",
             discarded_rounds=discarded[-_MAX_DISCARDED:],
             manifest_digest=self._service.context.known_manifest.digest,
             num_rounds=state.known_rules.num_rounds,

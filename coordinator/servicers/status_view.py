@@ -26,6 +26,7 @@ from raflora.coordinator.service import CoordinatorService, Progress
 from raflora.coordinator.servicers.handshake import sent_by_sites
 from raflora.coordinator.servicers.reports_view import metrics_reports
 from raflora.coordinator.servicers.training_view import summary_message, training_status
+from raflora.coordinator.watching.held_rank import held_rank, held_rank_sentence, lowered_rank
 from raflora.coordinator.watching.participation import pace_of
 from raflora.coordinator.watching.private_quality import size_warning
 from raflora.coordinator.watching.warnings import (
@@ -39,6 +40,7 @@ from raflora.v1 import status_pb2 as pb
 FRESH_CLIENTS = 100  # with up to this many clients, every request gets a freshly built status
 # A status costs the event loop 10 to 20 µs per client. Caching it this long per client keeps that under 10 %.
 SHARED_SECONDS_A_CLIENT = 2.5e-4
+_MAX_HOLDERS = 100
 
 
 class SharedStatus:
@@ -130,6 +132,11 @@ def _add_rounds(status: pb.FederationStatus, service: CoordinatorService, manife
     status.MergeFrom(training_status(state, manifest, service.config.store.keep_rounds))
     if (pace := pace_of(state, service.engine.now)) is not None:
         status.pace.CopyFrom(pb.Pace(**asdict(pace)))
+    if (held := held_rank(state)) is not None:
+        names = sorted(name for name in held.holders if not state.clients[name].is_shut_out)[:_MAX_HOLDERS]
+        status.held_rank.CopyFrom(
+            pb.HeldRank(rank=held.rank, client_ids=names, sentence=held_rank_sentence(state, held))
+        )
     if state.history:
         status.last_round.CopyFrom(_round(state, manifest, state.history[-1]))
     if (initial := initial_round(state)) is not None:
@@ -221,14 +228,17 @@ def client_summary(service: CoordinatorService, client: Client) -> pb.ClientSumm
     """Summarize one client."""
     manifest = service.context.manifest
     claim = service.engine.state.claim_of(client)
+    lowered = lowered_rank(service.engine.state, client)
+    rank = lowered or client.rank
     return pb.ClientSummary(
         client_id=client.client_id,
         max_rank=client.profile.max_rank,
         lora_rank=client.rank,
+        trained_rank=lowered,
         device=client.profile.device,
         memory_bytes=client.profile.memory_bytes,
         num_examples=client.profile.num_examples,
-        rank_reason=_rank_reason(service.engine.state, client),
+        rank_reason=_rank_reason(service.engine.state, client, rank),
         evaluates_only=client.profile.evaluates_only,
         quantization=client.profile.measured.quantization if client.profile.measured else "",
         examples_per_second=client.profile.examples_per_second,
@@ -239,8 +249,8 @@ def client_summary(service: CoordinatorService, client: Client) -> pb.ClientSumm
         rounds_contributed=client.rounds_contributed,
         software_version=client.profile.software_version,
         last_failure=client.last_failure,
-        slice_bytes=manifest.layout(client.rank).size_bytes if manifest else 0,
-        remainder_bytes=manifest.remainder_bytes(client.rank) if manifest else 0,
+        slice_bytes=manifest.layout(rank).size_bytes if manifest else 0,
+        remainder_bytes=manifest.remainder_bytes(rank) if manifest else 0,
         organisation=service.security.organisation_of(client.client_id),
         claimed_epsilon=claim.epsilon if claim else 0.0,
         claimed_delta=claim.delta if claim else 0.0,
@@ -249,9 +259,8 @@ def client_summary(service: CoordinatorService, client: Client) -> pb.ClientSumm
     )
 
 
-def _rank_reason(state: State, client: Client) -> str:
-    opened = state.open.assignment_of(client.client_id) if state.open is not None else None
-    lowered = rare_rank_reason(state.known_rules, client.rank, opened.rank) if opened is not None else ""
+def _rank_reason(state: State, client: Client, trained: int) -> str:
+    lowered = rare_rank_reason(state.known_rules, client.rank, trained) if trained < client.rank else ""
     return "; trains ".join(filter(None, (client.rank_reason, lowered)))
 
 

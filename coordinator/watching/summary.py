@@ -29,6 +29,7 @@ from raflora.coordinator.federation.rounds import Audit
 from raflora.coordinator.federation.state import Membership, Phase, State
 from raflora.coordinator.manifest import Manifest, recipe_of
 from raflora.coordinator.watching.answer import Answer, capitalized
+from raflora.coordinator.watching.held_rank import held_rank, held_rank_sentence
 from raflora.coordinator.watching.lost_sites import lost_site_advice
 from raflora.coordinator.watching.main_score import MainScore, main_score
 from raflora.coordinator.watching.participation import Pace, participation_in
@@ -94,6 +95,8 @@ def summary_of(
     shown = score and shown_score(state, score)
     if manifest is not None and state.rules is not None:
         quality = _with_participation(quality, state, manifest, shown)
+    if state.rules is not None and (held := held_rank(state)):
+        quality = replace(quality, details=(*quality.details, held_rank_sentence(state, held)))
     if manifest is not None and pace is not None and not state.is_paused and waiting is None:
         sentences = pace_sentences(pace, participation_in(state, manifest, state.adapter_round))
         scoring = ["The final scoring of answers takes extra time."] * state.known_rules.scores_answers

@@ -159,6 +159,7 @@ class Agent:
         self._context = context
         self._federation = ""
         self._last_status = ""
+        self._rank_warning = ""
         self._data_stamp = ""
         self._opt_outs = NO_FILE  # the stamp of `data.opt_out` before the data was loaded
         self._shared_refusal: RafloraError | None = None  # a refusal whose full message goes to the operator
@@ -413,6 +414,9 @@ class Agent:
 
     async def _run_task(self, task: Task, terms: JoinTerms) -> bool:
         """Run a task and return whether it completed, as opposed to being revoked or reported as failed."""
+        if task.rank_warning not in ("", self._rank_warning):
+            self._rank_warning = task.rank_warning
+            log.warning("this site holds the federation's rank down", rank=task.lora_rank, why=task.rank_warning)
         try:
             outcome = await TaskRunner(self._context, terms, task).run()
         except (LeaseLost, LeaseSuperseded) as error:

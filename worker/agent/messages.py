@@ -283,6 +283,7 @@ class Task:
     max_count_bytes: int = 0  # the size limit of an evaluation's class counts; 0: none are wanted
     steps_changed: bool = False  # the steps, epochs or batch size differ from those in the manifest
     rank_reason: str = field(default="", kw_only=True)  # why `lora_rank` is below the granted rank, if it is
+    rank_warning: str = field(default="", kw_only=True)  # how this site's rank holds others down, if it does
     discarded_rounds: tuple[int, ...] = ()  # by rollbacks
     reference: Blob | None = None  # DPO's reference, in the form of `adapter`; None: the base model
     reference_remainder: Blob | None = None

@@ -35,7 +35,7 @@ _NEWER_COLUMNS |= {"reasoning_column", "option_columns", "json_columns", "answer
 # Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
 _VOLATILE_FIELDS = (
     *("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds"),
-    *("steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason"),
+    *("steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason", "rank_warning"),
     *("time_limit_seconds", "continues_round", "transfer"),
 )
 # Plan fields that older releases lack. They are left out of the work digest when unset.

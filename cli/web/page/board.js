@@ -41,6 +41,7 @@ function training(glance, trainers) {
     `${counted(trainers.length, "site")}, listed below, adapted the base model `, el("q", {}, el("bdi", {}, glance.base_model)),
     ` for ${TASKS[glance.task] ?? glance.task.replaceAll("-", " ")}, with ${about}${counted(records, "training record")}. `,
     glance.verdict.kind === "done" ? `Training ended after ${rounds}.` : `Training is not finished: these figures are from after ${rounds} of ${glance.num_rounds}.`,
+    glance.held_rank && [" ", el("bdi", {}, glance.held_rank.sentence)],
   ];
 }
 

@@ -4,7 +4,7 @@ import { choicesFor, energyChart, scoreCharts } from "./curves.js";
 import { el, said } from "./dom.js";
 import { dataHint, resultCards } from "./reports.js";
 import { summaryCards } from "./summary.js";
-import { bytes, capital, count, counted, decimals, metric, seconds } from "./words.js";
+import { bytes, capital, count, counted, decimals, methodAndRank, metric, seconds } from "./words.js";
 
 export function nowView(state) {
   const { glance, trouble } = state;
@@ -130,7 +130,7 @@ function about(glance) {
     facts([
       ["Base model", el("bdi", {}, glance.base_model)],
       ["Task", glance.task.replaceAll("-", " ")],
-      ["Method", `${glance.method}, global rank ${glance.global_rank}`],
+      ["Method", methodAndRank(glance)],
       glance.warm_start && ["Warm start", capital(glance.warm_start)],
       glance.head && ["Head", el("bdi", {}, capital(glance.head))],
       glance.bases && ["Bases", el("bdi", {}, capital(glance.bases))],

@@ -5,7 +5,7 @@ import { el, said } from "./dom.js";
 import { changesCard, facts } from "./now.js";
 import { inexactCounts, table } from "./lists.js";
 import { resultCards } from "./reports.js";
-import { bytes, capital, count, counted, NOTHING } from "./words.js";
+import { bytes, capital, count, counted, methodAndRank, NOTHING } from "./words.js";
 
 // For a coordinator of an earlier release, which does not list what it asks for.
 const SENT = [
@@ -112,7 +112,7 @@ function agreement(glance, sites) {
     el("h2", {}, "Terms of participation"),
     facts([
       ["Trained parameters", `A LoRA adapter for ${glance.base_model}, ${glance.task.replaceAll("-", " ")}`],
-      ["Aggregation", `${glance.method}, global rank ${glance.global_rank}`],
+      ["Aggregation", methodAndRank(glance)],
       ["Differential privacy", privacy(sites)],
       ["Connections", glance.security],
       ["Manifest, SHA-256", el("code", {}, glance.manifest_digest || NOTHING)],

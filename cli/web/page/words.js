@@ -33,6 +33,8 @@ export const share = (name, value) => (name === "rouge_l" ? decimals(value) : pe
 export const count = (value) => (known(value) ? value.toLocaleString("en") : NOTHING);
 export const counted = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 export const ranks = (low, high) => (high > low + 1 ? `ranks ${low + 1}–${high}` : `rank ${high}`);
+export const methodAndRank = ({ method, global_rank: rank, held_rank: held }) =>
+  `${method}, global rank ${rank}${held ? `, trained at rank ${held.rank}` : ""}`;
 export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 // Format a metric name ("exact_match") as a heading.
 export const measure = (name) => capital((name || "accuracy").replaceAll("_", " "));

@@ -452,7 +452,7 @@ class Result(_message.Message):
     def __init__(self, adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., round: _Optional[int] = ..., plan: _Optional[_Union[TrainingPlan, _Mapping]] = ..., evaluation: _Optional[_Union[EvaluationPlan, _Mapping]] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("kind", "round", "attempt", "lease_token", "lora_rank", "scaling", "adapter", "plan", "deadline_seconds", "manifest_digest", "evaluation", "remainder", "num_rounds", "masked", "max_change", "steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason", "sum_request", "time_limit_seconds", "continues_round", "transfer")
+    __slots__ = ("kind", "round", "attempt", "lease_token", "lora_rank", "scaling", "adapter", "plan", "deadline_seconds", "manifest_digest", "evaluation", "remainder", "num_rounds", "masked", "max_change", "steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason", "rank_warning", "sum_request", "time_limit_seconds", "continues_round", "transfer")
     KIND_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
@@ -473,6 +473,7 @@ class Task(_message.Message):
     REFERENCE_FIELD_NUMBER: _ClassVar[int]
     REFERENCE_REMAINDER_FIELD_NUMBER: _ClassVar[int]
     RANK_REASON_FIELD_NUMBER: _ClassVar[int]
+    RANK_WARNING_FIELD_NUMBER: _ClassVar[int]
     SUM_REQUEST_FIELD_NUMBER: _ClassVar[int]
     TIME_LIMIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
     CONTINUES_ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -497,11 +498,12 @@ class Task(_message.Message):
     reference: BlobReference
     reference_remainder: BlobReference
     rank_reason: str
+    rank_warning: str
     sum_request: SumRequest
     time_limit_seconds: float
     continues_round: int
     transfer: ChangeTransfer
-    def __init__(self, kind: _Optional[_Union[TaskKind, str]] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., lease_token: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., plan: _Optional[_Union[TrainingPlan, _Mapping]] = ..., deadline_seconds: _Optional[float] = ..., manifest_digest: _Optional[str] = ..., evaluation: _Optional[_Union[EvaluationPlan, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., num_rounds: _Optional[int] = ..., masked: _Optional[_Union[MaskedTask, _Mapping]] = ..., max_change: _Optional[float] = ..., steps_changed: bool = ..., discarded_rounds: _Optional[_Iterable[int]] = ..., reference: _Optional[_Union[BlobReference, _Mapping]] = ..., reference_remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., rank_reason: _Optional[str] = ..., sum_request: _Optional[_Union[SumRequest, _Mapping]] = ..., time_limit_seconds: _Optional[float] = ..., continues_round: _Optional[int] = ..., transfer: _Optional[_Union[ChangeTransfer, _Mapping]] = ...) -> None: ...
+    def __init__(self, kind: _Optional[_Union[TaskKind, str]] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., lease_token: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., plan: _Optional[_Union[TrainingPlan, _Mapping]] = ..., deadline_seconds: _Optional[float] = ..., manifest_digest: _Optional[str] = ..., evaluation: _Optional[_Union[EvaluationPlan, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., num_rounds: _Optional[int] = ..., masked: _Optional[_Union[MaskedTask, _Mapping]] = ..., max_change: _Optional[float] = ..., steps_changed: bool = ..., discarded_rounds: _Optional[_Iterable[int]] = ..., reference: _Optional[_Union[BlobReference, _Mapping]] = ..., reference_remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., rank_reason: _Optional[str] = ..., rank_warning: _Optional[str] = ..., sum_request: _Optional[_Union[SumRequest, _Mapping]] = ..., time_limit_seconds: _Optional[float] = ..., continues_round: _Optional[int] = ..., transfer: _Optional[_Union[ChangeTransfer, _Mapping]] = ...) -> None: ...
 
 class ChangeTransfer(_message.Message):
     __slots__ = ("replica_digest", "patches", "accepted_digest", "change_bounds")

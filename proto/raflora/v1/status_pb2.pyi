@@ -59,7 +59,7 @@ class WatchStatusResponse(_message.Message):
     def __init__(self, status: _Optional[_Union[FederationStatus, _Mapping]] = ...) -> None: ...
 
 class FederationStatus(_message.Message):
-    __slots__ = ("federation", "software_version", "phase", "paused", "round", "num_rounds", "explanation", "method", "manifest_digest", "adapter_digest", "global_rank", "assignments", "quorum", "deadline_seconds", "last_round", "forecast", "bytes_sent", "bytes_received", "uptime_seconds", "clients_connected", "clients_known", "base_model", "task", "warnings", "security", "disk_bytes", "disk_free_bytes", "uploads_open", "best", "whole_adapter", "privacy", "client_versions", "gains", "term", "standbys", "clients_unheard", "outdated_clients", "max_change", "head", "bases", "exchanges_statistics", "reports", "sent_by_sites", "training", "learning_rate", "verdict", "changes", "adapter_round", "kept_rounds", "warm_start", "initial_round", "discarded_kept_rounds", "restored_round", "summary", "pace", "participation", "has_finished")
+    __slots__ = ("federation", "software_version", "phase", "paused", "round", "num_rounds", "explanation", "method", "manifest_digest", "adapter_digest", "global_rank", "assignments", "quorum", "deadline_seconds", "last_round", "forecast", "bytes_sent", "bytes_received", "uptime_seconds", "clients_connected", "clients_known", "base_model", "task", "warnings", "security", "disk_bytes", "disk_free_bytes", "uploads_open", "best", "whole_adapter", "privacy", "client_versions", "gains", "term", "standbys", "clients_unheard", "outdated_clients", "max_change", "head", "bases", "exchanges_statistics", "reports", "sent_by_sites", "training", "learning_rate", "verdict", "changes", "adapter_round", "kept_rounds", "warm_start", "initial_round", "discarded_kept_rounds", "restored_round", "summary", "pace", "participation", "has_finished", "held_rank")
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     PHASE_FIELD_NUMBER: _ClassVar[int]
@@ -117,6 +117,7 @@ class FederationStatus(_message.Message):
     PACE_FIELD_NUMBER: _ClassVar[int]
     PARTICIPATION_FIELD_NUMBER: _ClassVar[int]
     HAS_FINISHED_FIELD_NUMBER: _ClassVar[int]
+    HELD_RANK_FIELD_NUMBER: _ClassVar[int]
     federation: str
     software_version: str
     phase: Phase
@@ -174,7 +175,18 @@ class FederationStatus(_message.Message):
     pace: Pace
     participation: _containers.RepeatedCompositeFieldContainer[Participation]
     has_finished: bool
-    def __init__(self, federation: _Optional[str] = ..., software_version: _Optional[str] = ..., phase: _Optional[_Union[Phase, str]] = ..., paused: bool = ..., round: _Optional[int] = ..., num_rounds: _Optional[int] = ..., explanation: _Optional[str] = ..., method: _Optional[str] = ..., manifest_digest: _Optional[str] = ..., adapter_digest: _Optional[str] = ..., global_rank: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[AssignmentStatus, _Mapping]]] = ..., quorum: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., last_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., forecast: _Optional[_Union[CollapseForecast, _Mapping]] = ..., bytes_sent: _Optional[int] = ..., bytes_received: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., clients_connected: _Optional[int] = ..., clients_known: _Optional[int] = ..., base_model: _Optional[str] = ..., task: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., security: _Optional[str] = ..., disk_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., uploads_open: _Optional[int] = ..., best: _Optional[_Union[BestAdapter, _Mapping]] = ..., whole_adapter: bool = ..., privacy: _Optional[str] = ..., client_versions: _Optional[_Iterable[str]] = ..., gains: _Optional[_Union[GainsSummary, _Mapping]] = ..., term: _Optional[int] = ..., standbys: _Optional[int] = ..., clients_unheard: _Optional[int] = ..., outdated_clients: _Optional[_Iterable[str]] = ..., max_change: _Optional[float] = ..., head: _Optional[str] = ..., bases: _Optional[str] = ..., exchanges_statistics: bool = ..., reports: _Optional[_Iterable[_Union[MetricsReport, _Mapping]]] = ..., sent_by_sites: _Optional[_Iterable[str]] = ..., training: _Optional[_Union[TrainingSettings, _Mapping]] = ..., learning_rate: _Optional[float] = ..., verdict: _Optional[_Union[Verdict, _Mapping]] = ..., changes: _Optional[_Iterable[_Union[TrainingChange, _Mapping]]] = ..., adapter_round: _Optional[int] = ..., kept_rounds: _Optional[_Iterable[int]] = ..., warm_start: _Optional[_Union[WarmStart, _Mapping]] = ..., initial_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., discarded_kept_rounds: _Optional[_Iterable[int]] = ..., restored_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., participation: _Optional[_Iterable[_Union[Participation, _Mapping]]] = ..., has_finished: bool = ...) -> None: ...
+    held_rank: HeldRank
+    def __init__(self, federation: _Optional[str] = ..., software_version: _Optional[str] = ..., phase: _Optional[_Union[Phase, str]] = ..., paused: bool = ..., round: _Optional[int] = ..., num_rounds: _Optional[int] = ..., explanation: _Optional[str] = ..., method: _Optional[str] = ..., manifest_digest: _Optional[str] = ..., adapter_digest: _Optional[str] = ..., global_rank: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[AssignmentStatus, _Mapping]]] = ..., quorum: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., last_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., forecast: _Optional[_Union[CollapseForecast, _Mapping]] = ..., bytes_sent: _Optional[int] = ..., bytes_received: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., clients_connected: _Optional[int] = ..., clients_known: _Optional[int] = ..., base_model: _Optional[str] = ..., task: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., security: _Optional[str] = ..., disk_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., uploads_open: _Optional[int] = ..., best: _Optional[_Union[BestAdapter, _Mapping]] = ..., whole_adapter: bool = ..., privacy: _Optional[str] = ..., client_versions: _Optional[_Iterable[str]] = ..., gains: _Optional[_Union[GainsSummary, _Mapping]] = ..., term: _Optional[int] = ..., standbys: _Optional[int] = ..., clients_unheard: _Optional[int] = ..., outdated_clients: _Optional[_Iterable[str]] = ..., max_change: _Optional[float] = ..., head: _Optional[str] = ..., bases: _Optional[str] = ..., exchanges_statistics: bool = ..., reports: _Optional[_Iterable[_Union[MetricsReport, _Mapping]]] = ..., sent_by_sites: _Optional[_Iterable[str]] = ..., training: _Optional[_Union[TrainingSettings, _Mapping]] = ..., learning_rate: _Optional[float] = ..., verdict: _Optional[_Union[Verdict, _Mapping]] = ..., changes: _Optional[_Iterable[_Union[TrainingChange, _Mapping]]] = ..., adapter_round: _Optional[int] = ..., kept_rounds: _Optional[_Iterable[int]] = ..., warm_start: _Optional[_Union[WarmStart, _Mapping]] = ..., initial_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., discarded_kept_rounds: _Optional[_Iterable[int]] = ..., restored_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., participation: _Optional[_Iterable[_Union[Participation, _Mapping]]] = ..., has_finished: bool = ..., held_rank: _Optional[_Union[HeldRank, _Mapping]] = ...) -> None: ...
+
+class HeldRank(_message.Message):
+    __slots__ = ("rank", "client_ids", "sentence")
+    RANK_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_IDS_FIELD_NUMBER: _ClassVar[int]
+    SENTENCE_FIELD_NUMBER: _ClassVar[int]
+    rank: int
+    client_ids: _containers.RepeatedScalarFieldContainer[str]
+    sentence: str
+    def __init__(self, rank: _Optional[int] = ..., client_ids: _Optional[_Iterable[str]] = ..., sentence: _Optional[str] = ...) -> None: ...
 
 class Pace(_message.Message):
     __slots__ = ("seconds_left", "slowest", "limit_seconds_left")
@@ -762,7 +774,7 @@ class ListClientsResponse(_message.Message):
     def __init__(self, clients: _Optional[_Iterable[_Union[ClientSummary, _Mapping]]] = ..., more: bool = ...) -> None: ...
 
 class ClientSummary(_message.Message):
-    __slots__ = ("client_id", "max_rank", "lora_rank", "device", "memory_bytes", "num_examples", "membership", "silent_seconds", "rounds_contributed", "software_version", "last_failure", "slice_bytes", "organisation", "rank_reason", "evaluates_only", "quantization", "examples_per_second", "micro_batch", "remainder_bytes", "claimed_epsilon", "claimed_delta", "claimed_unit", "gain", "unheard")
+    __slots__ = ("client_id", "max_rank", "lora_rank", "device", "memory_bytes", "num_examples", "membership", "silent_seconds", "rounds_contributed", "software_version", "last_failure", "slice_bytes", "organisation", "rank_reason", "evaluates_only", "quantization", "examples_per_second", "micro_batch", "remainder_bytes", "claimed_epsilon", "claimed_delta", "claimed_unit", "gain", "unheard", "trained_rank")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     MAX_RANK_FIELD_NUMBER: _ClassVar[int]
     LORA_RANK_FIELD_NUMBER: _ClassVar[int]
@@ -787,6 +799,7 @@ class ClientSummary(_message.Message):
     CLAIMED_UNIT_FIELD_NUMBER: _ClassVar[int]
     GAIN_FIELD_NUMBER: _ClassVar[int]
     UNHEARD_FIELD_NUMBER: _ClassVar[int]
+    TRAINED_RANK_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     max_rank: int
     lora_rank: int
@@ -811,7 +824,8 @@ class ClientSummary(_message.Message):
     claimed_unit: str
     gain: Gain
     unheard: bool
-    def __init__(self, client_id: _Optional[str] = ..., max_rank: _Optional[int] = ..., lora_rank: _Optional[int] = ..., device: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., num_examples: _Optional[int] = ..., membership: _Optional[str] = ..., silent_seconds: _Optional[float] = ..., rounds_contributed: _Optional[int] = ..., software_version: _Optional[str] = ..., last_failure: _Optional[str] = ..., slice_bytes: _Optional[int] = ..., organisation: _Optional[str] = ..., rank_reason: _Optional[str] = ..., evaluates_only: bool = ..., quantization: _Optional[str] = ..., examples_per_second: _Optional[float] = ..., micro_batch: _Optional[int] = ..., remainder_bytes: _Optional[int] = ..., claimed_epsilon: _Optional[float] = ..., claimed_delta: _Optional[float] = ..., claimed_unit: _Optional[str] = ..., gain: _Optional[_Union[Gain, _Mapping]] = ..., unheard: bool = ...) -> None: ...
+    trained_rank: int
+    def __init__(self, client_id: _Optional[str] = ..., max_rank: _Optional[int] = ..., lora_rank: _Optional[int] = ..., device: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., num_examples: _Optional[int] = ..., membership: _Optional[str] = ..., silent_seconds: _Optional[float] = ..., rounds_contributed: _Optional[int] = ..., software_version: _Optional[str] = ..., last_failure: _Optional[str] = ..., slice_bytes: _Optional[int] = ..., organisation: _Optional[str] = ..., rank_reason: _Optional[str] = ..., evaluates_only: bool = ..., quantization: _Optional[str] = ..., examples_per_second: _Optional[float] = ..., micro_batch: _Optional[int] = ..., remainder_bytes: _Optional[int] = ..., claimed_epsilon: _Optional[float] = ..., claimed_delta: _Optional[float] = ..., claimed_unit: _Optional[str] = ..., gain: _Optional[_Union[Gain, _Mapping]] = ..., unheard: bool = ..., trained_rank: _Optional[int] = ...) -> None: ...
 
 class Gain(_message.Message):
     __slots__ = ("alone", "together", "home", "give_or_take", "kept", "metric_name", "further")

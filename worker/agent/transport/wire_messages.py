@@ -227,6 +227,7 @@ def task_of(task: pb.Task) -> Task:
         continues_round=task.continues_round if task.HasField("continues_round") else None,
         steps_changed=task.steps_changed,
         rank_reason=plain(task.rank_reason, 200),
+        rank_warning=plain(task.rank_warning, 400),
         discarded_rounds=tuple(task.discarded_rounds),
         max_count_bytes=task.evaluation.max_count_bytes,
         reference=_blob_of(task.reference) if task.HasField("reference") else None,
