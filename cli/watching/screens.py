@@ -19,8 +19,9 @@ from raflora.cli.support.formatting import NOTHING, counted, decimals, human_sec
 from raflora.cli.support.output import open_table
 from raflora.cli.watching.advice import count_unreported_gains
 from raflora.cli.watching.evaluation_screen import best_line, eval_loss, evaluation_lines, headline, headline_names
+from raflora.cli.watching.gain_chart import chart_screen, gain_chart
 from raflora.cli.watching.gains import gain_of, gains_line
-from raflora.cli.watching.summary import answers_in, shown_forecast, shown_reports
+from raflora.cli.watching.summary import QUALITY, answers_in, shown_forecast, shown_reports
 from raflora.cli.watching.training_screen import training_lines, verdict_line
 from raflora.common.text.formatting import human_bytes
 from raflora.v1 import status_pb2
@@ -65,7 +66,7 @@ def status_screen(
         parts += [round_line(last, status.num_rounds), *evaluation_lines(last, is_one_model=status.whole_adapter)]
     if status.HasField("best"):
         parts.append(best_line(status))
-    if status.HasField("gains"):
+    if status.HasField("gains") and not status.HasField("summary"):
         parts.append(gains_line(status.gains, count_unreported_gains(status)))
     parts += [*training_lines(status), Text(), traffic_line(status)]
     return Group(*parts, *_closing_lines(status))
@@ -94,9 +95,13 @@ def summary_table(status: status_pb2.FederationStatus, *, is_brief: bool = False
         table.add_row(question, Text(plain(answer.headline), "bold yellow" if answer.needs_attention else "bold"))
         if answer.command:
             table.add_row("", Text(plain(answer.command), "cyan"))
-        if not is_brief or answer.needs_attention or answer == status.summary.quality:
+        if not is_brief or answer.needs_attention or question == QUALITY:
             for sentence in answer.details:
                 table.add_row("", Text(plain(sentence)))
+        if question == QUALITY and status.HasField("gains"):
+            table.add_row("", gains_line(status.gains, count_unreported_gains(status)))
+            if (chart := gain_chart(status.gains)).bars:
+                table.add_row("", chart_screen(chart))
         if shows_more:
             for sentence in answer.more:
                 table.add_row("", Text(plain(sentence)))

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from raflora.v1 import status_pb2 as pb
 
+QUALITY = "How good is it?"
 _QUOTED_COMMAND = re.compile(r"`raflora (export|audit --all-sites)[^`]*")
 
 
@@ -15,7 +16,7 @@ def answers_in(status: pb.FederationStatus) -> dict[str, pb.Answer]:
     if not status.HasField("summary"):
         return {}
     summary = status.summary
-    return {"How good is it?": summary.quality, "What protects it?": summary.protection, "What now?": summary.next_step}
+    return {QUALITY: summary.quality, "What protects it?": summary.protection, "What now?": summary.next_step}
 
 
 def with_identity(status: pb.FederationStatus, identity: Path | None) -> pb.FederationStatus:

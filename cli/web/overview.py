@@ -12,6 +12,7 @@ from typing import Any
 from raflora.cli.reports.metrics_text import baseline_verdict, gains_words, mean_scope, text_of
 from raflora.cli.support.formatting import named
 from raflora.cli.watching.advice import advice_for, count_unreported_gains, describe_change
+from raflora.cli.watching.gain_chart import gain_chart
 from raflora.cli.watching.summary import answers_in, has_finished, shown_forecast, shown_reports, shows_verdict
 from raflora.cli.web.curves import curve_point
 from raflora.cli.web.numbers import json_number
@@ -223,6 +224,7 @@ def _gains(status: pb.FederationStatus) -> dict[str, Any] | None:
         "mean": json_number(gains.mean),
         "scope": mean_scope(gains),
         "words": "".join(gains_words(gains, count_unreported_gains(status))),
+        "chart": asdict(gain_chart(gains)),
     }
 
 

@@ -40,7 +40,7 @@ from raflora.v1 import status_pb2 as pb
 FRESH_CLIENTS = 100  # with up to this many clients, every request gets a freshly built status
 # A status costs the event loop 10 to 20 µs per client. Caching it this long per client keeps that under 10 %.
 SHARED_SECONDS_A_CLIENT = 2.5e-4
-_MAX_HOLDERS = 100
+_MAX_LISTED = 100  # clients in one list of the status
 
 
 class SharedStatus:
@@ -120,11 +120,18 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
     if state.best is not None:
         status.best.CopyFrom(_best(state.best, state))
     if (gains := gains_of(state.reported_gains.values())) is not None:
-        status.gains.CopyFrom(pb.GainsSummary(**asdict(gains)))
+        status.gains.CopyFrom(pb.GainsSummary(**asdict(gains), site_gains=_site_gains(state)))
     if service.context.manifest is not None:
         _add_rounds(status, service, service.context.manifest)
     status.summary.CopyFrom(summary_message(state, config, status, service.context.manifest))
     return status
+
+
+def _site_gains(state: State) -> list[pb.SiteGain]:
+    smallest = sorted(state.reported_gains.items(), key=lambda both: (both[1].difference, both[0]))[:_MAX_LISTED]
+    return [
+        pb.SiteGain(client_id=name, gain=asdict(gain), has_lower_loss=gain.has_lower_loss) for name, gain in smallest
+    ]
 
 
 def _add_rounds(status: pb.FederationStatus, service: CoordinatorService, manifest: Manifest) -> None:
@@ -133,7 +140,7 @@ def _add_rounds(status: pb.FederationStatus, service: CoordinatorService, manife
     if (pace := pace_of(state, service.engine.now)) is not None:
         status.pace.CopyFrom(pb.Pace(**asdict(pace)))
     if (held := held_rank(state)) is not None:
-        names = sorted(name for name in held.holders if not state.clients[name].is_shut_out)[:_MAX_HOLDERS]
+        names = sorted(name for name in held.holders if not state.clients[name].is_shut_out)[:_MAX_LISTED]
         status.held_rank.CopyFrom(
             pb.HeldRank(rank=held.rank, client_ids=names, sentence=held_rank_sentence(state, held))
         )

@@ -36,8 +36,8 @@ def named_sites(state: State, sites: Set[str]) -> str:
     return _listed(names + ["withdrawn sites"] * (len(names) < len(sites)))
 
 
-def training_sentences(state: State, sites: Sequence[Participation], number: int) -> Iterator[str]:
-    """Yield what a round's adapter lacks of each site, and the passes over the sites' records that it holds."""
+def gap_sentences(state: State, sites: Sequence[Participation], number: int) -> Iterator[str]:
+    """Yield what a round's adapter lacks of each site."""
     rounds = len(state.lineage_of(number))
     if not rounds:
         return
@@ -48,8 +48,13 @@ def training_sentences(state: State, sites: Sequence[Participation], number: int
         yield f"Rounds missed by sites with {share:.0f} % of the records: {counts}."
     if partial := [f"{each.client_id} ({each.partial_updates} of {rounds})" for each in sites if each.partial_updates]:
         yield f"Rounds in which a site ran out of time: {_listed(partial)}."
+
+
+def passes_sentences(state: State, sites: Sequence[Participation], number: int) -> Iterator[str]:
+    """Yield the passes over the sites' records that a round's adapter holds, unless it is untrained."""
     until = "" if number == state.adapter_round else f", up to round {number}"
-    yield f"Passes over the sites' records: {_passes({each.client_id: each.passes for each in sites})}{until}."
+    if state.lineage_of(number):
+        yield f"Passes over the sites' records: {_passes({each.client_id: each.passes for each in sites})}{until}."
 
 
 def sample_sentences(state: State, scored: RoundRecord | None) -> Iterator[str]:

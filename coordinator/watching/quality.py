@@ -1,4 +1,4 @@
-"""The answer to "How good is it?": one figure with its interval and its starting point, and the others apart. Pure."""
+"""The answer to "How good is it?": one figure, its baselines and what speaks against it. The rest is apart. Pure."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -80,20 +80,15 @@ def quality_of(state: State, evaluated: MainScore, *, has_head: bool) -> Answer:
         advice = f"A score needs at least {MIN_TEST_RECORDS}. Sites add test records with `data.test`."
         return Answer("Too few test records to judge", (_source(state, score), advice), more=more)
     sites = site_scores(state, score)
-    details = [_interval(score), _starting_points(score), *_findings(score), *_worst_site(state, score, sites)]
-    details.append(_MEANINGS.get(score.rules.metric, ""))
-    if state.statistics_in(0) and has_head:
-        details.append("Round 0 already has a head that was computed from the sites' records.")
-    details += [_source(state, score), *_caveats(state, score)]
-    if score.rules.metric == EXACT_MATCH and state.best and state.best.metric == ROUGE_L:
-        details.append(
-            'Word overlap chose this round. To choose by this score, set `evaluation.metric = "exact_match"`.'
-        )
+    headline = _headline(score)
+    doubts = [*_doubts(score), *_worst_site(state, score, sites), *_caveats(state, score)]
+    if _has_constant_baseline(score) and _is_trivial(score):
+        headline += f", not clearly better than {_CONSTANT_ANSWER}"
+        doubts.remove(_no_better(score))
+    details = _starting_points(score), f"{_interval(score)} {_source(state, score)}", " ".join(doubts)
+    more = (*more, *_explanations(state, score, has_head=has_head))
     is_settled = state.has_finished or not score.is_gain_uncertain
     is_poor = score.round > 0 and ((score.has_not_improved and is_settled) or score.reaches_chance(score.estimate))
-    headline = _headline(score)
-    if _has_constant_baseline(score) and score.round and score.reaches_chance(score.estimate):
-        headline += f", not clearly better than {_CONSTANT_ANSWER}"
     is_poor = is_poor or bool(_at_chance([*sites, *exact_site_scores(state)]) or trivial_answers(state))
     return Answer(headline, tuple(filter(None, details)), needs_attention=is_poor, more=more)
 
@@ -116,13 +111,39 @@ def plain_findings(state: State, score: MainScore) -> list[str]:
         return []
     direction = "" if score.rules.is_larger_better else "Lower is better."
     sites = _sites_at_chance(state, score, site_scores(state, score))
-    sentences = (_MEANINGS.get(score.rules.metric), direction, *_findings(score), *sites, *_caveats(state, score))
+    findings = (_success(score), *_doubts(score), *sites, *_caveats(state, score))
+    sentences = (_MEANINGS.get(score.rules.metric), direction, *findings)
     return [each for each in sentences if each and "`" not in each]
 
 
-def _findings(score: MainScore) -> Iterator[str]:
-    """Yield what follows from round 0 and the baseline. A gain that a trivial model would have too is no finding."""
-    is_trivial = score.round > 0 and score.reaches_chance(score.estimate)
+def _explanations(state: State, score: MainScore, *, has_head: bool) -> Iterator[str]:
+    """Yield what the headline's figures mean. None of it speaks against the adapter."""
+    yield from filter(None, (_success(score), _MEANINGS.get(score.rules.metric)))
+    if state.statistics_in(0) and has_head:
+        yield "Round 0 already has a head that was computed from the sites' records."
+    if score.rules.metric == EXACT_MATCH and state.best and state.best.metric == ROUGE_L:
+        yield 'Word overlap chose this round. To choose by this score, set `evaluation.metric = "exact_match"`.'
+
+
+def _success(score: MainScore) -> str:
+    """Say that training has clearly helped, if it has. A gain that a trivial model would have too does not count."""
+    if score.has_not_improved or score.is_gain_uncertain or _is_trivial(score):
+        return ""
+    if score.is_generated and score.chance is not None:
+        return f"The model is clearly better than {_CONSTANT_ANSWER}, and better than before training."
+    return "Training has improved on round 0." if score.initial else ""
+
+
+def _is_trivial(score: MainScore) -> bool:
+    return score.round > 0 and score.reaches_chance(score.estimate)
+
+
+def _no_better(score: MainScore) -> str:
+    return f"The model is not clearly better than {chance_title_of(score)}."
+
+
+def _doubts(score: MainScore) -> Iterator[str]:
+    """Yield what round 0, the baseline and the kind of metric say against the score."""
     if score.has_not_improved:
         yield (
             "This score has not improved on round 0." if score.is_generated else "Training has not improved on round 0."
@@ -131,12 +152,8 @@ def _findings(score: MainScore) -> Iterator[str]:
             yield "The difference is within the uncertainty."
     elif score.is_gain_uncertain:
         yield "The gain over round 0 is within the uncertainty."
-    elif score.is_generated and score.chance is not None and not is_trivial:
-        yield f"The model is clearly better than {_CONSTANT_ANSWER}, and better than before training."
-    elif score.initial and not is_trivial:
-        yield "Training has improved on round 0."
-    if is_trivial:
-        yield f"The model is not clearly better than {chance_title_of(score)}."
+    if _is_trivial(score):
+        yield _no_better(score)
     if score.rules.metric == ROUGE_L:
         yield "This is not the share of right answers: similar wording can hide wrong facts."
 
@@ -247,13 +264,12 @@ def _interval(score: MainScore) -> str:
 
 
 def _starting_points(score: MainScore) -> str:
-    figures = []
+    figures = [_chance(score)]
     if score.round:
         initial = _figure(score, score.initial.value) if score.initial else "not measured"
         initial += " at the same sites" * score.is_initial_of_other_sites
         initial += " on the same test records" * score.is_initial_of_other_records
         figures.append(f"Round 0, before training: {initial}.")
-    figures.insert(0 if _has_constant_baseline(score) else 1, _chance(score))
     if not score.rules.is_larger_better:
         figures.append("Lower is better.")
     return " ".join(filter(None, figures))

@@ -35,10 +35,11 @@ from raflora.coordinator.watching.main_score import MainScore, main_score
 from raflora.coordinator.watching.participation import Pace, participation_in
 from raflora.coordinator.watching.participation_words import (
     absence_headline,
+    gap_sentences,
     named_sites,
     pace_sentences,
+    passes_sentences,
     sample_sentences,
-    training_sentences,
 )
 from raflora.coordinator.watching.private_quality import REMEDIES
 from raflora.coordinator.watching.quality import quality_of, shown_score, trivial_answers
@@ -87,7 +88,7 @@ def summary_of(
         protection = replace(protection, details=details, needs_attention=True)
     has_head = task_spec(config.model.task).has_head
     quality = quality_of(state, score, has_head=has_head) if score else _without_score(verdict)
-    quality = replace(quality, details=(*quality.details, *_gain_sentences(state)))
+    quality = replace(quality, more=(*quality.more, *_gain_sentences(state)))
     quality = _with_retention(quality, state.result_retention)
     waiting = lost_site_advice(state, deadline_seconds)
     next_step = _after_alarm(tests) or waiting or _before_end(state, score, verdict)
@@ -107,8 +108,10 @@ def summary_of(
 def _with_retention(quality: Answer, retention: Retention | None) -> Answer:
     if retention is None:
         return quality
-    details = (*quality.details, *retention.sentences(GLOBAL_ADAPTER))
-    return replace(quality, details=details, needs_attention=quality.needs_attention or retention.has_clear_loss)
+    sentences = retention.sentences(GLOBAL_ADAPTER)
+    if not retention.has_clear_loss:
+        return replace(quality, more=(*quality.more, *sentences))
+    return replace(quality, details=(*quality.details, " ".join(sentences)), needs_attention=True)
 
 
 def _gain_sentences(state: State) -> Iterator[str]:
@@ -136,20 +139,21 @@ def _gain_sentences(state: State) -> Iterator[str]:
 
 
 def _with_participation(quality: Answer, state: State, manifest: Manifest, score: MainScore | None) -> Answer:
-    """Put the missing sites before the score, and the passes over the sites' records among its details."""
+    """Put the missing sites before the score, and count beside it what was missed, cut short or sampled."""
     number = score.round if score and score.round else state.adapter_round
     sites = participation_in(state, manifest, number)
     scored = score.sites if score and not score.rules.is_central else frozenset()
     absence = absence_headline(state, sites, number, scored)
     is_lacking = bool(absence) or any(2 * each.partial_updates > each.updates for each in sites)
-    sentences = (
-        *training_sentences(state, sites, number),
+    gaps = (
+        *gap_sentences(state, sites, number),
         *sample_sentences(state, state.record_of(score.round) if score else None),
     )
+    passes = tuple(passes_sentences(state, sites, number))
     if not is_lacking:
-        return replace(quality, more=(*quality.more, *sentences))
+        return replace(quality, details=(*quality.details, *gaps), more=(*quality.more, *passes))
     headline = f"{absence} {quality.headline}".lstrip()
-    return replace(quality, headline=headline, details=(*sentences, *quality.details), needs_attention=True)
+    return replace(quality, headline=headline, details=(*gaps, *passes, *quality.details), needs_attention=True)
 
 
 def _without_score(verdict: Verdict) -> Answer:

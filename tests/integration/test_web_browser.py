@@ -74,6 +74,8 @@ def test_text_from_clients_is_never_rendered_as_html(browser: Browser) -> None:
     status.assignments[0].client_id = status.assignments[0].last_failure = status.assignments[0].activity = HOSTILE
     status.federation = status.base_model = status.explanation = status.security = HOSTILE
     status.summary.protection.CopyFrom(pb.Answer(headline=HOSTILE, details=[HOSTILE], command=HOSTILE))
+    status.gains.site_gains.add(client_id=HOSTILE, gain=pb.Gain(metric_name=HOSTILE))
+    status.held_rank.CopyFrom(pb.HeldRank(rank=2, sentence=HOSTILE))
     status.warnings.append(f"a worker could not join: {HOSTILE}")
     for summary in (*canned.rounds, status.last_round):
         summary.contributions[0].client_id = summary.evaluations[0].client_id = HOSTILE
@@ -232,6 +234,25 @@ def test_the_participation_page_prints_without_screen_only_elements(browser: Bro
         assert canned.status.manifest_digest in browser.text("#agreement")
         assert browser.run("return document.querySelectorAll('#record > .scroll tbody tr').length") == 6
         browser.look_as(1280, 900)
+
+
+@pytest.mark.search
+def test_the_board_takes_the_worst_site_of_a_secure_sum_from_the_sites_own_tests(browser: Browser) -> None:
+    glance = {"answers": [{"headline": "Accuracy"}], "site_scores": [], "retention": [], "task": "", "verdict": {}}
+    glance["score"] = {"value": 0.7, "is_percentage": True, "num_sites": 3, "chance_title": "chance", "findings": []}
+    with serving(federation(sites=2, rounds=2)) as address, web(address) as page:
+        browser.open(page.url)
+
+        def board(*scores: float | None) -> str:
+            gains = [score and {"together": score, "metric_name": "accuracy"} for score in scores]
+            sites = [{"id": f"site-{n}", "updates": 1, "examples": 9, "gain": gain} for n, gain in enumerate(gains)]
+            script = "return (await import('/board.js')).boardPage(...arguments).textContent"
+            return str(browser.run(script, glance, sites))
+
+        assert "Worst site60.0 %site-1" in (everyone := board(0.8, 0.6, 0.7))
+        assert "worst site is not known" not in everyone
+        assert "Worst of 2 reporting sites70.0 %site-2" in board(0.8, None, 0.7)
+        assert "worst site is not known" in board(None, None, None)
 
 
 @pytest.mark.parametrize(("start", "is_drawn"), [(7.5, False), (0.9, True)])

@@ -98,12 +98,14 @@ def test_the_sites_that_offer_it_score_the_best_round_once():
     assert state_of(snapshot_of(state)) == state
     found = quality(state)
     assert found.headline == "75 % of the answers are wholly right"
-    assert found.details[0] == "95 % interval: 60 % to 86 %."
-    assert found.details[1] == "Always giving the same answer: 50 %. Round 0, before training: 0 %."
-    assert "Worst site: bob, with 50 % on 20 test records." in found.details
+    assert found.details == (
+        "Always giving the same answer: 50 %. Round 0, before training: 0 %.",
+        "95 % interval: 60 % to 86 %. Measured in round 1, the best trained one, on 40 test records at ada, bob.",
+        "Worst site: bob, with 50 % on 20 test records. Before training, most answers ran on past their length limit, "
+        "and scored 0.",
+    )
     assert not found.needs_attention
     assert list(withdrawn(state, "bob").scorings[0].by_site) == ["ada"]
-    assert "Measured in round 1, the best trained one, on 40 test records at ada, bob." in found.details
     assert found.more[1].startswith("Test loss 1. 95 % interval: 0.804 to 1.196.")
 
 
@@ -113,7 +115,7 @@ def test_a_failed_scoring_is_no_score_of_0_and_a_leakage_test_waits_for_it():
     assert (opened(state).quantity, opened(state).attempt) == ("leakage", opened(scoring).attempt + 1)
     assert after(AbortRound(2), start=state).phase is trained().phase is Phase.FINISHED
     assert quality(state).headline == "Test loss 1"
-    assert quality(state).details[-1] == "The generated answers have no score: no site has sent one."
+    assert quality(state).details[-1].endswith("The generated answers have no score: no site has sent one.")
 
 
 def test_sites_with_the_same_questions_all_count_but_add_no_records():
@@ -123,20 +125,21 @@ def test_sites_with_the_same_questions_all_count_but_add_no_records():
         state = state.with_client(replace(client, profile=replace(client.profile, data=DataSummary(test_digest="a"))))
     state = scored(state, ada=totals(LABELS, LABELS), bob=totals(LABELS, LABELS[::-1]))
     assert quality(state).headline.startswith("50 %")
-    assert quality(state).details[-2].endswith("on 40 test records at ada, bob.")
+    assert quality(state).details[1].endswith("on 40 test records at ada, bob.")
 
 
 @pytest.mark.parametrize("references", [["no"] * 47 + ["yes"] * 3, ["no"] * 19 + ["yes"], TEXTS])
 def test_an_adapter_with_one_answer_is_never_called_good(references):
     found = summary(scored(ada=totals(references, references[:1] * len(references))))
     assert found.quality.needs_attention
-    assert not any(each.startswith(("Training has improved", "The model is clearly")) for each in found.quality.details)
+    assert not any(each.startswith(("Training has improved", "The model is clearly")) for each in found.quality.more)
+    assert " ".join((found.quality.headline, *found.quality.details)).count("not clearly better") <= 1
     assert found.next_step.headline == "Do not use this adapter yet"
 
 
 def test_a_good_mean_does_not_hide_a_site_at_its_baseline():
     found = quality(scored(ada=totals(LABELS, LABELS), bob=totals(LABELS, ["no"] * 40)))
-    assert "The model does not beat always giving the same answer at bob." in found.details
+    assert "The model does not beat always giving the same answer at bob." in found.details[2]
     assert found.needs_attention
 
 
@@ -159,7 +162,7 @@ def test_an_evaluation_by_generation_shows_the_metric_that_suits_its_references(
 def test_word_overlap_does_not_hide_a_site_with_wrong_queries():
     right, wrong = ([f"SELECT a FROM t WHERE b {sign} {number}" for number in range(40)] for sign in "<>")  # noqa: S608
     found = quality(scored(ada=totals(TEXTS, TEXTS), bob=totals(right, wrong)))
-    assert "At bob, whose references are not free texts, 0 % of the answers are wholly right." in found.details
+    assert "At bob, whose references are not free texts, 0 % of the answers are wholly right." in found.details[2]
     assert found.needs_attention
 
 
@@ -191,7 +194,7 @@ def test_a_loss_on_other_test_records_starts_the_search_for_the_best_round_again
 @pytest.mark.parametrize(("loss", "is_unstable"), [(1.19, False), (1.2, True)])
 def test_a_loss_is_unstable_only_outside_the_best_round_s_interval(loss, is_unstable):
     state = trained(losses=(1.0, loss))
-    assert quality(state).details[0] == "95 % interval: 0.804 to 1.196."
+    assert quality(state).details[1].startswith("95 % interval: 0.804 to 1.196.")
     assert (verdict_of(state, 1.0).trend == "unstable") == is_unstable
 
 

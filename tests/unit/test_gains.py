@@ -7,6 +7,7 @@ import pytest
 from rich.console import Console
 from rounds import ADA, BOB, after, joins, started, transition
 
+from raflora.cli.watching.gain_chart import MAX_BARS, gain_chart
 from raflora.cli.watching.gains import gain_of, gains_line
 from raflora.cli.watching.screens import clients_table, status_screen
 from raflora.cli.web.overview import build_overview
@@ -107,7 +108,32 @@ def test_screens_and_metrics_show_the_gains() -> None:
         "mean": 0.0167,
         "scope": "",
         "words": "+1.7 points; 1 of 3 sites better, 1 worse, 1 inconclusive, 5 more did not report",
+        "chart": {"bars": (), "zero": 0, "note": ""},
     }
+
+
+def status_with(*gains: Gain) -> pb.FederationStatus:
+    sites = [pb.SiteGain(client_id=f"[red]{place}", gain=asdict(gain)) for place, gain in enumerate(gains)]
+    summary = pb.Summary(quality=pb.Answer(headline="Accuracy 84.0 %"))
+    return pb.FederationStatus(summary=summary, gains=pb.GainsSummary(**asdict(gains_of(gains)), site_gains=sites))
+
+
+def test_the_first_answer_draws_each_gain_from_0_with_its_interval() -> None:
+    status = status_with(Gain(0.5, 0.44, 0.5, 0.02, "together"), Gain(0.5, 0.5, 0.54, 0.08, "home"))
+    status.gains.site_gains[1].has_lower_loss = True
+    screen = shown(status_screen(status))
+    first = [line.strip() for line in screen.partition("What protects it?")[0].splitlines()]
+    assert first[-2:] == [
+        "[red]0  ──██████│              -6.0 ± 2.0  worse",
+        "[red]1      ────│████────────  +4.0 ± 8.0  inconclusive, lower loss",
+    ]
+    assert screen.count("Gain over local-only training") == 1
+
+
+def test_the_chart_counts_the_sites_that_it_leaves_out_and_names_another_metric() -> None:
+    chart = gain_chart(status_with(replace(GAIN, metric_name="f1"), *[GAIN] * (MAX_BARS + 1)).gains)
+    assert [bar.figure for bar in chart.bars[:2]] == ["+10.0 ± 5.0 f1", "+10.0 ± 5.0"]
+    assert (len(chart.bars), chart.note) == (MAX_BARS, "Not shown: 2 sites with larger gains.")
     assert build_overview(pb.FederationStatus(), ())["gains"] is None
 
     told = pb.ClientSummary(client_id="ada", gain=pb.Gain(**asdict(GAIN)))

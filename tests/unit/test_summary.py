@@ -73,7 +73,7 @@ def test_a_halved_loss_is_an_improvement_after_one_round() -> None:
     state = finished("eval_loss", 3.0, 1.5, is_larger_better=False)
     found = summary(state)
     assert found.quality.headline == "Test loss 1.5"
-    assert "Training has improved on round 0." in found.quality.details
+    assert "Training has improved on round 0." in found.quality.more
     assert verdict_of(state, 0.1).trend is Trend.IMPROVING
     assert found.next_step.command == "raflora set rounds.num_rounds=3"
 
@@ -94,7 +94,7 @@ def test_every_suggested_command_of_the_operator_gets_the_identity() -> None:
 
 def test_a_high_token_accuracy_does_not_hide_that_no_answer_matches() -> None:
     state = finished("eval_loss", 6.0, 0.6, is_larger_better=False, token_accuracy=0.8, whole_answers=0.0)
-    tokens, answers = summary(state).quality.more
+    tokens, answers, *_ = summary(state).quality.more
     assert tokens.startswith("Token accuracy 80.0 %.")
     assert answers.startswith("Answers identical to the reference 0.0 %.")
 
@@ -114,15 +114,15 @@ def test_without_scores_the_advice_names_a_command_that_takes_every_task() -> No
 def test_the_score_is_that_of_the_best_round_which_the_command_exports(last: float) -> None:
     found = summary(finished("accuracy", 0.5, 0.9, 0.8, last))
     assert found.quality.headline == "Accuracy 90.0 %"
-    assert "86.1 % to 92.9 %" in found.quality.details[0]  # Wilson's interval for 270 of 300
+    assert "86.1 % to 92.9 %" in found.quality.details[1]  # Wilson's interval for 270 of 300
     assert found.next_step.command == "raflora export --best FOLDER"
 
 
 def test_a_private_score_below_round_0_says_so_and_exports_round_0() -> None:
     found = summary(noised("sequence-classification", ("no", "yes"), 78, 66), PRIVATE)
     assert found.quality.headline == "Balanced accuracy 66.0 %"
-    assert found.quality.details[1:3] == (
-        "Round 0, before training: 78.0 %. Chance: 50.0 %.",
+    assert found.quality.details[::2] == (
+        "Chance: 50.0 %. Round 0, before training: 78.0 %.",
         "Training has not improved on round 0.",
     )
     assert found.next_step.command == "raflora export --initial FOLDER"
@@ -147,7 +147,7 @@ def test_more_right_answers_are_a_gain_in_every_task(task: str) -> None:
 
 def test_a_tie_with_round_0_is_no_reason_to_export_that_round() -> None:
     found = summary(finished("accuracy", 0.9, 0.9))
-    assert "Training has not improved on round 0." in found.quality.details
+    assert "Training has not improved on round 0." in found.quality.details[2]
     assert found.next_step.command == "raflora export --best FOLDER"
 
 
@@ -163,7 +163,7 @@ def test_a_small_gain_is_not_called_an_improvement() -> None:
 
 def test_a_regression_is_compared_with_predicting_the_mean() -> None:
     found = summary(finished("rmse", 30, 9.9, is_larger_better=False, target_mean=50, target_sd=10))
-    assert "Chance: 10." in found.quality.details[1]
+    assert "Chance: 10." in found.quality.details[0]
     assert found.next_step.command == "raflora data"
 
 
@@ -179,7 +179,7 @@ def test_a_regression_is_compared_with_predicting_the_mean() -> None:
 def test_unusual_values_keep_their_size_and_a_missing_one_is_not_0(metric: str, value: float, headline: str) -> None:
     quality = summary(finished(metric, nan, value)).quality
     assert quality.headline == headline
-    assert quality.details[1].startswith("Round 0, before training: not measured.")
+    assert "Round 0, before training: not measured." in quality.details[0]
 
 
 @pytest.mark.parametrize(
@@ -239,7 +239,7 @@ def test_a_last_round_below_the_best_is_no_reason_for_more_rounds():
 
 def test_a_tiny_fall_of_the_loss_is_not_called_an_improvement():
     details = summary(finished("eval_loss", 3.0, 2.999, is_larger_better=False)).quality.details
-    assert "The gain over round 0 is within the uncertainty." in details
+    assert "The gain over round 0 is within the uncertainty." in details[2]
 
 
 @pytest.mark.parametrize("earlier", [None, replace(PER_PERSON, epsilon=20), PER_PERSON])
@@ -288,13 +288,13 @@ def test_planned_rounds_are_compared_with_round_0_and_not_with_the_short_round_1
 def test_the_summary_says_where_joining_paid_off_and_with_which_adapter():
     reports = ReportGain("ada", Gain(1, 0.93, 1, 0.17, "home")), ReportGain("bob", Gain(0.5, 0.9, 0.8, 0.1, "together"))
     state = after(*reports, start=finished("accuracy", 0.5, 0.9))
-    assert summary(state).quality.details[-2:] == (
+    assert summary(state).quality.more[-2:] == (
         "By the score, joining clearly paid off at 1 of 2 reporting sites.",
         "Compared with local-only training when each site last finished: better with the global adapter at bob; "
         "too close to tell with the personalized adapter at ada. No other site has reported a comparison.",
     )
     state = after(ReportGain("cem", Gain(0.9, 0.5, 0.6, 0.1, "alone")), start=state)
-    assert summary(state).quality.details[-1].endswith("; worse with the personalized adapter at cem.")
+    assert summary(state).quality.more[-1].endswith("; worse with the personalized adapter at cem.")
 
 
 def test_the_summary_counts_only_the_sites_whose_loss_is_clearly_lower():
@@ -305,7 +305,7 @@ def test_the_summary_counts_only_the_sites_whose_loss_is_clearly_lower():
     state = after(report("ada", 0.8), report("bob", 0.95), report("cem", 1.2), start=finished("accuracy", 0.5, 0.9))
     assert (
         summary(state)
-        .quality.details[-2]
+        .quality.more[-2]
         .endswith("paid off at 1 of 3 reporting sites. The loss is higher or too close to tell at bob, cem.")
     )
 

@@ -15,7 +15,7 @@ export function boardPage(glance, participants) {
     "div",
     { id: "board" },
     section("What was trained, and by whom", el("p", {}, training(glance, trainers))),
-    quality && section("How good it is", headline(quality), glance.score && result(glance),
+    quality && section("How good it is", headline(quality), glance.score && result(glance, trainers),
       glance.retention.length > 0 && el("p", {}, withoutCommands(glance.retention.join(" ")))),
     trainers.length > 0 && section("Each site alone and together", bySite(glance, trainers)),
     protection && section("What protects the data", headline(protection),
@@ -45,29 +45,50 @@ function training(glance, trainers) {
   ];
 }
 
-function result({ score, site_scores: own }) {
+// The sites that have reported their own test, with the shared model's lowest score first if all use one metric.
+function ownTests(trainers) {
+  const sites = trainers.filter((site) => site.gain);
+  const isOneMetric = new Set(sites.map((site) => gainTitle(site.gain))).size === 1;
+  return { sites: isOneMetric ? sites.toSorted((one, other) => one.gain.together - other.gain.together) : sites, isOneMetric };
+}
+
+// In a secure sum, the coordinator knows a site's score only from the test that the site reports.
+function worstSite({ score, site_scores: [worst] }, trainers) {
+  if (score.num_sites < 2) return null;
+  if (worst) return ["Worst site", scoreFigure(worst, worst.value), [el("bdi", {}, worst.site), worst.title !== score.title && `, ${worst.title}`]];
+  const { sites, isOneMetric } = ownTests(trainers);
+  if (!isOneMetric || sites.length < 2) return null;
+  const [{ id, gain }] = sites;
+  const name = sites.length < trainers.length ? `Worst of ${count(sites.length)} reporting sites` : "Worst site";
+  return [name, share(gain.metric_name, gain.together), [el("bdi", {}, id), `, in its own test of ${gainTitle(gain).toLowerCase()}`]];
+}
+
+function result(glance, trainers) {
+  const { score } = glance;
   if (score.has_too_few) return null;
   const figure = (value) => scoreFigure(score, value);
-  const worst = score.num_sites > 1 && own[0];
+  const worst = worstSite(glance, trainers);
+  const why = trainers.some((site) => site.gain) ? "The sites' reports below are too few or too different to name the worst site." : "The coordinator sees no site's own score, so the worst site is not known.";
   const tiles = [
     ["The shared model", figure(score.value), known(score.low) && `95 % interval: ${figure(score.low)} to ${figure(score.high)}`],
     [capital(score.chance_title), figure(score.chance), known(score.chance) ? "needs no training" : "not known for this score"],
     ["Before the first round", figure(score.initial), !known(score.initial) && "not measured on these records"],
-    worst && ["Worst site", scoreFigure(worst, worst.value), [el("bdi", {}, worst.site), worst.title !== score.title && `, ${worst.title}`]],
+    worst,
   ];
   const records = score.num_examples ? counted(score.num_examples, "test record") : "test records, with added noise,";
   return [
     el("dl", { class: "tiles" }, tiles.filter(Boolean).map(([name, value, note]) =>
       el("div", {}, el("dt", {}, name), el("dd", {}, el("b", {}, value), el("span", { class: "faint" }, note))))),
     el("p", {}, [...score.findings, `Measured in round ${score.round} on ${records} at ${counted(score.num_sites, "site")}.`].join(" "),
-      !own.length && " The coordinator sees no site's own score, so the worst site is not known."),
+      !worst && score.num_sites > 1 && ` ${why}`),
   ];
 }
 
 function bySite({ site_scores: own }, trainers) {
   const places = new Map(own.map((score, place) => [score.site, place]));
   const placeOf = (site) => places.get(site.id) ?? own.length;
-  const shown = trainers.toSorted((one, other) => placeOf(one) - placeOf(other)).slice(0, MAX_SITES);
+  const byOwnTest = [...ownTests(trainers).sites, ...trainers.filter((site) => !site.gain)];
+  const shown = byOwnTest.toSorted((one, other) => placeOf(one) - placeOf(other)).slice(0, MAX_SITES);
   const metrics = [...new Set(shown.filter((site) => site.gain).map((site) => gainTitle(site.gain)))];
   const gainOf = (cell) => (site) => (site.gain ? cell(site.gain) : NOTHING);
   const figureOf = (key) => gainOf((gain) => share(gain.metric_name, gain[key]));

@@ -46,7 +46,7 @@ function verdict(glance, isOld) {
       kind !== "done" && ["Sites connected", `${count(glance.connected)} of ${count(glance.known)}`],
       kind !== "done" && glance.learning_rate > 0 && ["Learning rate", String(Number(glance.learning_rate.toPrecision(3)))],
       glance.best && !hasSummary && [`Best so far: round ${glance.best.round}`, `${metric(glance.best.metric, glance.best.value)} ${glance.best.metric.replaceAll("_", " ")}${glance.best.examples ? ` on ${counted(glance.best.examples, "example")}` : ""}`],
-      glance.gains && ["Gain over local-only training", glance.gains.words],
+      glance.gains && !hasSummary && ["Gain over local-only training", glance.gains.words],
     ]),
   );
 }

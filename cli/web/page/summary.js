@@ -1,16 +1,16 @@
 // The three answers with which the overview opens. The coordinator words them.
 
-import { el, said } from "./dom.js";
+import { el, said, svg } from "./dom.js";
 
-export const summaryCards = ({ answers }) =>
-  answers.length > 0 && el("div", { class: "answers", id: "summary" }, answers.map(answer));
+export const summaryCards = ({ answers, gains }) =>
+  answers.length > 0 && el("div", { class: "answers", id: "summary" }, answers.map((each, place) => answer(each, place === 0 && gains)));
 
 // Keep a percent sign on the line of its number.
 const unbroken = (text) => text.replaceAll(" %", "\u00a0%");
 
 const paragraph = (sentence) => el("p", {}, said(unbroken(sentence)));
 
-const answer = ({ question, headline, details, more, command, needs_attention: needsAttention }) =>
+const answer = ({ question, headline, details, more, command, needs_attention: needsAttention }, gains) =>
   el(
     "section",
     { class: needsAttention ? "card answer look" : "card answer" },
@@ -18,5 +18,22 @@ const answer = ({ question, headline, details, more, command, needs_attention: n
     el("p", { class: "headline" }, unbroken(headline)),
     command && el("pre", {}, el("code", {}, command)),
     details.map(paragraph),
+    gains && gainChart(gains),
     more.length > 0 && el("details", {}, el("summary", {}, "More figures"), more.map(paragraph)),
   );
+
+const gainChart = ({ words, chart: { bars, zero, note } }) =>
+  el("figure", { id: "gains" },
+    el("figcaption", {}, `Gain over local-only training: ${words}`),
+    bars.length > 0 && el("table", {}, el("tbody", {}, bars.map((each) =>
+      el("tr", {}, el("th", { scope: "row" }, el("bdi", {}, each.site)), el("td", {}, gainBar(each, zero)), el("td", {}, each.figure), el("td", {}, each.verdict))))),
+    note && el("p", { class: "faint" }, note));
+
+const at = (place) => `${100 * place}%`;
+
+// A bar from 0 to the gain, and a line over its 95 % interval. The cells beside it have the same in words.
+const gainBar = ({ low, value, high, outcome }, zero) =>
+  svg("svg", { class: outcome, width: "100%", height: 14, "aria-hidden": "true" },
+    svg("rect", { x: at(Math.min(zero, value)), width: at(Math.abs(value - zero)), y: 2, height: 10 }),
+    svg("line", { x1: at(low), x2: at(high), y1: 7, y2: 7 }),
+    svg("line", { x1: at(zero), x2: at(zero), y1: 0, y2: 14 }));

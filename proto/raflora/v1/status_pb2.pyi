@@ -853,7 +853,7 @@ class Gain(_message.Message):
     def __init__(self, alone: _Optional[float] = ..., together: _Optional[float] = ..., home: _Optional[float] = ..., give_or_take: _Optional[float] = ..., kept: _Optional[str] = ..., metric_name: _Optional[str] = ..., further: _Optional[_Mapping[str, float]] = ...) -> None: ...
 
 class GainsSummary(_message.Message):
-    __slots__ = ("sites", "better", "worse", "mean", "metric_name", "mean_sites", "personalized_sites", "global_mean")
+    __slots__ = ("sites", "better", "worse", "mean", "metric_name", "mean_sites", "personalized_sites", "global_mean", "site_gains")
     SITES_FIELD_NUMBER: _ClassVar[int]
     BETTER_FIELD_NUMBER: _ClassVar[int]
     WORSE_FIELD_NUMBER: _ClassVar[int]
@@ -862,6 +862,7 @@ class GainsSummary(_message.Message):
     MEAN_SITES_FIELD_NUMBER: _ClassVar[int]
     PERSONALIZED_SITES_FIELD_NUMBER: _ClassVar[int]
     GLOBAL_MEAN_FIELD_NUMBER: _ClassVar[int]
+    SITE_GAINS_FIELD_NUMBER: _ClassVar[int]
     sites: int
     better: int
     worse: int
@@ -870,7 +871,18 @@ class GainsSummary(_message.Message):
     mean_sites: int
     personalized_sites: int
     global_mean: float
-    def __init__(self, sites: _Optional[int] = ..., better: _Optional[int] = ..., worse: _Optional[int] = ..., mean: _Optional[float] = ..., metric_name: _Optional[str] = ..., mean_sites: _Optional[int] = ..., personalized_sites: _Optional[int] = ..., global_mean: _Optional[float] = ...) -> None: ...
+    site_gains: _containers.RepeatedCompositeFieldContainer[SiteGain]
+    def __init__(self, sites: _Optional[int] = ..., better: _Optional[int] = ..., worse: _Optional[int] = ..., mean: _Optional[float] = ..., metric_name: _Optional[str] = ..., mean_sites: _Optional[int] = ..., personalized_sites: _Optional[int] = ..., global_mean: _Optional[float] = ..., site_gains: _Optional[_Iterable[_Union[SiteGain, _Mapping]]] = ...) -> None: ...
+
+class SiteGain(_message.Message):
+    __slots__ = ("client_id", "gain", "has_lower_loss")
+    CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
+    GAIN_FIELD_NUMBER: _ClassVar[int]
+    HAS_LOWER_LOSS_FIELD_NUMBER: _ClassVar[int]
+    client_id: str
+    gain: Gain
+    has_lower_loss: bool
+    def __init__(self, client_id: _Optional[str] = ..., gain: _Optional[_Union[Gain, _Mapping]] = ..., has_lower_loss: bool = ...) -> None: ...
 
 class FetchAdapterRequest(_message.Message):
     __slots__ = ("lora_rank", "digest", "offset", "best", "round", "initial", "header_only", "starts_export")
