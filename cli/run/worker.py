@@ -1,5 +1,6 @@
 """`raflora worker`: takes part in one or more federations until they finish."""
 
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Annotated
 
@@ -9,6 +10,7 @@ from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.hub import require_hub
 from raflora.cli.diagnosis.machine import check_data, check_model, check_script
 from raflora.cli.joining.join import JoinOptions, ensure_settings
+from raflora.cli.run.terminal.screen import wants_screen, worker_screen
 from raflora.cli.support.errors import ExitCode
 from raflora.cli.support.multi_worker import files_of, run_together
 from raflora.cli.support.roles import settings_of
@@ -33,7 +35,8 @@ async def worker(
 
     The worker trains at this site's rank for the coordinator named in its settings. With several settings files, it
     takes part in one federation per file, with GPU time-sharing. To join for the first time, pass
-    `--join TOKEN --data FILE` instead: the worker shows the settings it inferred and writes them to a file.
+    `--join TOKEN --data FILE` instead: the worker shows the settings it inferred and writes them to a file. In a
+    terminal, it shows one progress line and its result, and logs to `worker.log` in its state folder.
     """
     keep_memory_flat()  # applies only to this process; the trainer process has its own setting
     arm_as_planned(failpoints_plan())
@@ -44,7 +47,8 @@ async def worker(
         files = (await ensure_settings(joining, set_),)
     if len(files) > 1:
         return await run_together(files, lambda file: _settings_in(file, set_))
-    await run_worker(_settings_in(files[0] if files else None, set_))
+    settings = _settings_in(files[0] if files else None, set_)
+    await run_worker(settings, worker_screen(settings) if wants_screen(settings) else nullcontext())
     return ExitCode.OK
 
 

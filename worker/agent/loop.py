@@ -53,6 +53,7 @@ from raflora.common.version import is_older, software_version
 from raflora.worker import egress
 from raflora.worker.agent import notices
 from raflora.worker.agent.context import JoinTerms, WorkerContext, record_egress, record_refusal
+from raflora.worker.agent.display import current_display
 from raflora.worker.agent.drift_store import delete_drift_files
 from raflora.worker.agent.final_adapter import deliver_final_adapter
 from raflora.worker.agent.guard import policy, validation
@@ -410,10 +411,16 @@ class Agent:
         if config.trainer.script:
             await deliver_final_adapter(self._context, terms, polled.result)
         await asyncio.to_thread(delete_texts_before_opt_outs, config.state_dir, config.data)
-        copy.log_usage(self._personalization.final_gain)
+        gain = self._personalization.final_gain
+        copy.log_usage(gain)
+        if display := current_display():
+            ending = f"The federation is over ({polled.status_sentence})."
+            display.conclude(gain, copy.closing_sentences(gain) or (ending,))
 
     async def _run_task(self, task: Task, terms: JoinTerms) -> bool:
         """Run a task and return whether it completed, as opposed to being revoked or reported as failed."""
+        if display := current_display():
+            display.begin_task(task)
         if task.rank_warning not in ("", self._rank_warning):
             self._rank_warning = task.rank_warning
             log.warning("this site holds the federation's rank down", rank=task.lora_rank, why=task.rank_warning)

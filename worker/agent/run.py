@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -35,13 +36,13 @@ TrainerOf = Callable[[WorkerConfig], TrainerProcess]  # called once the effectiv
 log = structlog.get_logger()
 
 
-async def run_worker(config: WorkerConfig) -> None:
-    """Run a worker until the federation finishes or SIGTERM arrives.
+async def run_worker(config: WorkerConfig, output: AbstractContextManager[None] = nullcontext()) -> None:
+    """Run a worker until the federation finishes or SIGTERM arrives. It enters `output` once it has its state folder.
 
     Raises the fatal errors of raflora.common.errors, which the command line maps to exit codes.
     """
     set_up_logs_of(config)
-    with lock_state_dir(config.state_dir):
+    with lock_state_dir(config.state_dir), output:
         await work(config)
 
 

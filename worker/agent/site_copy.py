@@ -6,6 +6,7 @@ Both stay in the state folder. A failure is only logged.
 import asyncio
 import shlex
 import shutil
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -58,6 +59,7 @@ class SiteCopy:
         self._loaded = loaded
         self._task = context.trainer.order.order.task if context.trainer.order else CUSTOM
         self._usage = ""
+        self._retention: tuple[str, ...] = ()
 
     async def keep(self, polled: PollResult, opt_outs: FileStamp, *, will_personalize: bool) -> None:
         """Write the folder and the page. `opt_outs` is the stamp of the list with which the data was loaded."""
@@ -99,16 +101,20 @@ class SiteCopy:
 
     def log_usage(self, gain: Gain | None) -> None:
         """Say how to use the copy, and then the site's own adapter if personalization has kept one."""
+        for line in self._usages(gain):
+            log.info(line)
+
+    def closing_sentences(self, gain: Gain | None) -> tuple[str, ...]:
+        """Return what the copy keeps, unless a warning or the gain has said so, and how to use the adapters."""
+        kept = () if gain and gain.retention else self._retention
+        return (*kept, *(f"{line[0].upper()}{line[1:]}" for line in self._usages(gain)))
+
+    def _usages(self, gain: Gain | None) -> Iterator[str]:
         if self._usage:
-            log.info(self._usage)
+            yield self._usage
         if gain and gain.kept in _OWN_ADAPTERS:
-            log.info(
-                _usage(
-                    _OWN_ADAPTERS[gain.kept],
-                    self._task,
-                    self._context.config.state_dir / (HOME if self._task == CUSTOM else ""),
-                )
-            )
+            folder = self._context.config.state_dir / (HOME if self._task == CUSTOM else "")
+            yield _usage(_OWN_ADAPTERS[gain.kept], self._task, folder)
 
     async def _check(self, given: Evaluate, folder: Path, round_number: int | None) -> None:
         """Check what the adapter keeps, and report that if the site has offered it."""
@@ -120,6 +126,7 @@ class SiteCopy:
             return
         say = log.warning if retention.has_clear_loss else log.info
         say(" ".join(retention.sentences(GLOBAL_ADAPTER)))
+        self._retention = () if retention.has_clear_loss else retention.sentences(GLOBAL_ADAPTER)
         if self._terms.sends_retention and round_number is not None:
             try:
                 await send_retention(self._context, round_number, retention)

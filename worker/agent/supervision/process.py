@@ -16,6 +16,7 @@ from raflora.common.errors import RafloraError
 from raflora.common.settings import SITE_VARIABLE, environment_without_launcher, trainer_fork_server
 from raflora.common.system.fork_server import via_fork_server
 from raflora.common.system.processes import describe_exit, signal_all
+from raflora.worker.agent.display import current_display
 from raflora.worker.config import LaunchConfig, ScriptConfig
 from raflora.worker.distributed.launch import (
     Rendezvous,
@@ -203,9 +204,12 @@ def _how_it_ended(status: int | None, last_words: Sequence[str]) -> str:
 
 
 async def _pass_through(stderr: asyncio.StreamReader, last_words: deque[str]) -> None:
-    """Forward the trainer's stderr to ours unchanged, and keep the last lines."""
+    """Forward the trainer's stderr to the display, or else to ours unchanged, and keep the last lines."""
     while data := await stderr.read(_MAX_STDERR_BYTES):
         text = data.decode(errors="replace")
-        sys.stderr.write(text)
-        sys.stderr.flush()
+        if display := current_display():
+            display.take_output(text)
+        else:
+            sys.stderr.write(text)
+            sys.stderr.flush()
         last_words.extend(line.strip() for line in text.splitlines() if line.strip())

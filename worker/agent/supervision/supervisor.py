@@ -7,13 +7,16 @@ This module never imports torch.
 
 import asyncio
 import contextlib
+import json
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any, TypeVar
 
 import structlog
 
 from raflora.common.errors import RafloraError
+from raflora.worker.agent.display import current_display
 from raflora.worker.agent.gpu_sharing.scheduler import LOAD, DeviceRequest, DeviceScheduler, OnWait
 from raflora.worker.agent.supervision.process import (
     DEFAULT_COMMAND,
@@ -196,7 +199,7 @@ class TrainerProcess:
         await self.stop()
         self._running = await self._begin()
         try:
-            loaded = await self._send_request(order, Loaded, _ignore)
+            loaded = await self._send_request(_for_display(order), Loaded, _ignore)
         except TaskFailed:
             await self.stop()  # the trainer is alive, but useless to the next task without a model
             raise
@@ -290,12 +293,21 @@ async def _exchange(running: RunningTrainer, request: Request, on_progress: OnPr
             if not isinstance(answer, ProgressMade):
                 return answer
             on_progress(answer)
+            if display := current_display():
+                display.advance(answer)
     except ConnectionError:
         pass  # the trainer has exited; its exit status and output are more informative than the pipe error
     except (ValueError, RafloraError) as error:
         log.warning("the trainer said something that is no message", error=str(error))
         raise TrainerDied("trainer: sent an invalid message; see the worker's log for details") from None
     raise TrainerDied(await running.epitaph())
+
+
+def _for_display(order: Load) -> Load:
+    """Have the trainer log JSON if a display reads its log. The request that is stored keeps the site's setting."""
+    if current_display() is None:
+        return order
+    return replace(order, config_json=json.dumps(json.loads(order.config_json) | {"log_format": "json"}))
 
 
 def _identity_of(loaded: Loaded) -> tuple[object, ...]:
