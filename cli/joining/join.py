@@ -2,17 +2,17 @@
 
 import asyncio
 import json
-import shutil
+import shlex
 import signal
 import sys
 import tomllib
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from textwrap import fill
 from typing import Annotated, Any, TypeAlias
 
 from cyclopts import Parameter
@@ -21,6 +21,8 @@ from cyclopts.validators import Number
 
 from raflora.cli.diagnosis.hub import require_hub
 from raflora.cli.joining.cleanup import deleted_afterwards
+from raflora.cli.joining.consent_record import record_consent
+from raflora.cli.joining.lines import Line, for_output, print_section
 from raflora.cli.joining.max_length import record_choice, was_chosen
 from raflora.cli.joining.preview import (
     NOT_COUNTED,
@@ -79,14 +81,15 @@ from raflora.worker.split_rule import (
 
 RANK_WITHOUT_GPU = 8  # profiling takes minutes on a CPU, where memory is rarely the limit
 _SHOWN = 3
-_INDENT = 12  # the width of the summary's headings
 _SHOWN_CHARACTERS = 60
+_SHOWN_COLUMNS = 100  # of the example on one screen
 _LONGEST_NAME = 256  # limit on a file name's length; a token is longer
 _ANSWER_SECONDS = 60.0
 _PROXY_SECONDS = 30.0
 _TOKEN_FILE = "coordinator.join_token_file"  # noqa: S105
 _EPSILON = "policy.privacy.epsilon"
 _GAIN = "policy.may_send_gain"
+_SHORT_GAIN = "your own scores alone and together, readable even with secure aggregation"
 _MAX_LENGTH = "data.max_length"
 _FOLLOWING = {
     "data.train": ("data.one_hot", "data.group_by", "data.include"),
@@ -127,6 +130,15 @@ class _Findings:
 
     settings: Settings
     lines: Sequence[str]
+
+
+@dataclass(frozen=True)
+class _Summary:
+    """What the site is shown before the list of its uploads. Only `header` is free of its records' texts."""
+
+    header: Sequence[str]
+    examples: Sequence[str]
+    counts: Sequence[str]
 
 
 async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
@@ -205,7 +217,8 @@ async def _confirmed(
     base = draft.model.path if draft.model.path != "?" else _hub_model_id(handshake)
     if not draft.trainer.script:
         await asyncio.to_thread(require_hub, draft.model.model_copy(update={"path": base}))
-    print(*_summary_lines(token, handshake, base, Path(draft.data.train)), *found.lines, sep="\n")
+    header = [*_summary_lines(token, handshake, base, Path(draft.data.train))]
+    print(*for_output([*header, *found.lines]), sep="\n")
     added = found.settings | {"model.path": _toml_string(base)}
     added |= {} if handshake.trained_parts is TrainedParts.CORE or has_gpu_device() else {"rank": str(RANK_WITHOUT_GPU)}
     settings = settings | added | settings | _parsed(consent_settings(effective, handshake))
@@ -218,11 +231,7 @@ async def _confirmed(
         counted = await _counted(settings, effective.policy, handshake, may_group=may_group, again=chooses_again)
         settings |= counted.settings
         chosen = _settings_of(settings).model_copy(update={"policy": effective.policy})
-        _print_section("counts", counted.lines)
-        _print_section("uploads", upload_lines(effective, handshake))
-        _print_section("privacy", privacy_lines(chosen, handshake))
-        _confirm(joining)
-        settings |= _gain_consent(joining, chosen)
+        settings |= _consent(joining, chosen, handshake, _Summary(header, found.lines, counted.lines))
         adopt_pending(draft.state_dir)
     if _MAX_LENGTH in counted.settings:
         record_choice(chosen)
@@ -258,9 +267,9 @@ async def show_data(data: Path, model: ModelRequest, set_: Sequence[str]) -> Non
         counted = await _counted(found.settings | settings, draft.policy, handshake, may_group=True)
     if counted.lines[0].startswith(NOT_COUNTED):
         raise ConfigError(counted.lines[0])
-    _print_section("counts", counted.lines)
+    print_section("counts", counted.lines)
     chosen = found.settings | counted.settings
-    _print_section("settings", (f"{key} = {value}" for key, value in chosen.items() if key not in settings))
+    print_section("settings", (f"{key} = {value}" for key, value in chosen.items() if key not in settings))
 
 
 def _temporary_copy(state_dir: Path, folder: str) -> AbstractContextManager[None]:
@@ -276,8 +285,8 @@ def _detected(draft: WorkerConfig, handshake: HandshakeResult) -> _Findings:
     try:
         found = detect_columns(task, labels, rows, _explicit_columns(draft), draft.data, has_trained=has_trained)
     except ConfigError as error:
-        _print_section("files", folder_lines(draft, task))
-        _print_section("not read", map(plain, getattr(error, "__notes__", ())))
+        print_section("files", folder_lines(draft, task))
+        print_section("not read", map(plain, getattr(error, "__notes__", ())))
         raise
     advice = []
     if with_policy_file(draft).policy.privacy:  # no record may decide how others are read, or what the site reports
@@ -305,7 +314,7 @@ async def _counted(
     With `again`, the length is chosen although the settings have one.
     """
     model = handshake.model
-    _print_section("files", folder_lines(_settings_of(settings), model.task))
+    print_section("files", folder_lines(_settings_of(settings), model.task))
     grouping, lines = record_lines(_settings_of(settings), model.task, model.labels, may_group=may_group)
     added = {f"data.{grouping.key}": _toml_string(grouping.value)} if grouping else {}
     config = _settings_of(settings | added).model_copy(update={"policy": rules})
@@ -409,7 +418,7 @@ def _sample_rows(config: WorkerConfig, task: str = "") -> list[Row]:
             return []
         rows = source.sample(columns_of(config.data))
     except DataError as error:
-        _print_section("files", folder_lines(config, task))
+        print_section("files", folder_lines(config, task))
         raise ConfigError(str(error)) from None
     if not rows:
         raise ConfigError(f"{data}: contains no records")
@@ -454,23 +463,16 @@ def _summary_lines(token: JoinToken, handshake: HandshakeResult, base: str, data
     yield f"federation  {plain(handshake.federation)} at {plain(token.address)}, joining as {token.site}"
     yield f"model       {plain(base)}"
     if model.base_model_digest:
-        yield f"weights     {model.base_model_digest} (to compare your copy: `raflora docs offline`)"
+        yield Line(f"weights     {model.base_model_digest} (to compare your copy: `raflora docs offline`)")
     yield f"task        {model.task}{': ' if model.labels else ''}{plain(', '.join(model.labels))}"
     if model.chat_template:
-        yield (
+        yield Line(
             f"template    the coordinator sends its initial adapter's chat template ({len(model.chat_template):,} "
             "characters of Jinja), which runs here in a sandbox to format your records (to decline: --set "
-            "'policy.allowed_initial_adapters=[]')"
+            "'policy.allowed_initial_adapters=[]')",
+            "template    the coordinator's chat template (Jinja) runs here in a sandbox to format your records",
         )
     yield f"your data   {data}"
-
-
-def _print_section(heading: str, lines: Iterable[str]) -> None:
-    """Print lines beside a heading. A long line continues with a deeper indent on a terminal."""
-    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
-    for place, line in enumerate(lines):
-        indent = ("" if place else heading).ljust(_INDENT)
-        print(fill(line, max(width, 3 * _INDENT), initial_indent=indent, subsequent_indent=" " * (_INDENT + 2)))
 
 
 def _examples(
@@ -485,10 +487,12 @@ def _examples(
         if reader is not None:
             rows = mapped_table(Table(task, labels, rows, found.applied_to(config))).rows
             reader.look_at(rows)
-        for row in islice((row for row in rows if {found.given, found.target or found.given} <= {*row.values}), _SHOWN):
+        complete = (row for row in rows if {found.given, found.target or found.given} <= {*row.values})
+        for place, row in enumerate(islice(complete, _SHOWN)):
             texts = (plain(str(row.values.get(column) or "")) for column in inputs)
             shortened = (f"{text[:_SHOWN_CHARACTERS]}..." if text[_SHOWN_CHARACTERS:] else text for text in texts)
-            yield f"            {' + '.join(shortened)}  ->  {plain(_target_of(row, found, reader))}"
+            example = f"            {' + '.join(shortened)}  ->  {plain(_target_of(row, found, reader))}"
+            yield Line(example, "" if place else example[:_SHOWN_COLUMNS])
     for key, value in found.conventions.items():
         yield f"            {_CONVENTIONS[key]} (data.{key} = {plain(json.dumps(value, ensure_ascii=False))})"
     if found.unread:
@@ -504,13 +508,35 @@ def _target_of(row: Row, found: DetectedColumns, reader: TargetReader | None) ->
     return as_json(cell) if isinstance(cell, list | dict) else str(cell)
 
 
-def _confirm(joining: JoinOptions) -> None:
+def _consent(joining: JoinOptions, config: WorkerConfig, handshake: HandshakeResult, summary: _Summary) -> Settings:
+    """Show what leaves the site, and record the consent. Return the answer on the gain. Raises ConfigError."""
+    terms = {"uploads": [*upload_lines(config, handshake)], "privacy": [*privacy_lines(config, handshake)]}
+    sections = {"counts": summary.counts, **terms}
+    for heading, lines in sections.items():
+        print_section(heading, for_output(lines))
+    if sys.stdout.isatty():
+        now = "" if joining.yes else "answer ?, or later: "
+        print_section("full list", [f"{now}raflora privacy {shlex.quote(str(config.state_dir))} --more"])
+
+    def show_all() -> None:
+        print(*summary.header, *summary.examples, sep="\n")
+        for heading, lines in sections.items():
+            print_section(heading, lines)
+
+    _confirm(joining, show_all)
+    gain = _gain_consent(joining, config)
+    optional = [disclosure.GAIN] if gain.get(_GAIN) == "true" else []
+    record_consent(config.state_dir, summary.header, {**terms, "optional": optional})
+    return gain
+
+
+def _confirm(joining: JoinOptions, show_all: Callable[[], None]) -> None:
     """Ask the user to confirm. Raises ConfigError if the user declines or there is no terminal."""
     if joining.yes:
         return
     if not sys.stdin.isatty():
         raise ConfigError("cannot ask for confirmation without a terminal; if the summary is correct, add --yes")
-    if not _agrees("Join with these settings? [y/N] "):
+    if not _agrees("Join with these settings? [y/N] ", show_all):
         raise ConfigError(
             "not joining; to try again from this folder, use --set data.KEY=VALUE to choose other columns, or --model "
             "for another model folder. If you stay out, tell the operator, since round 1 waits for invited sites"
@@ -524,14 +550,17 @@ def _gain_consent(joining: JoinOptions, config: WorkerConfig) -> Settings:
     if policy.may_send_gain is not None or not (is_compared and policy.may_send_metrics) or policy.privacy:
         return {}
     if joining.yes:
-        _print_section("your gain", [f"stays at this site (to show it to the operator: --set {_GAIN}=true)"])
+        print_section("your gain", [f"stays at this site (to show it to the operator: --set {_GAIN}=true)"])
         return {}
-    _print_section("optional", [disclosure.GAIN])
-    return {_GAIN: str(_agrees("May the operator see this? [y/N] ")).lower()}
+    print_section("optional", for_output([Line(disclosure.GAIN, _SHORT_GAIN)]))
+    show_all = partial(print_section, "optional", [disclosure.GAIN])
+    return {_GAIN: str(_agrees("May the operator see this? [y/N] ", show_all)).lower()}
 
 
-def _agrees(question: str) -> bool:
-    return _prompt(question).strip().casefold() in ("y", "yes")
+def _agrees(question: str, show_all: Callable[[], None]) -> bool:
+    while (answer := _prompt(question).strip().casefold()) == "?":
+        show_all()
+    return answer in ("y", "yes")
 
 
 def _prompt(question: str) -> str:

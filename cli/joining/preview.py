@@ -2,12 +2,13 @@
 
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_model
+from raflora.cli.joining.lines import Line, printable
 from raflora.cli.joining.max_length import choose_max_length, truncates_texts
 from raflora.cli.joining.shared_noise import shared_noise_lines
 from raflora.cli.planning.sketch_costs import sketch_refusal
@@ -23,7 +24,20 @@ from raflora.common.reports.data_findings import site_findings
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
 from raflora.common.reports.leakage import MIN_TEST_UNITS
 from raflora.common.reports.preprocessing import CHAT, TEMPLATE
-from raflora.common.reports.quantities import BASIS_SKETCH, DATA_SUMMARY, HEAD_STATISTICS, QUANTITIES, Wording
+from raflora.common.reports.quantities import (
+    ANSWER_SUMS,
+    BASIS_SKETCH,
+    CALIBRATION,
+    DATA_SUMMARY,
+    HEAD_STATISTICS,
+    INPUT_MOMENTS,
+    LEAKAGE_COUNTS,
+    LOSS_SPREAD,
+    NOISED_COUNTS,
+    QUANTITIES,
+    Quantity,
+    Wording,
+)
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
@@ -60,10 +74,22 @@ from raflora.worker.trainer_protocol import Preview, Previewed
 
 NOT_COUNTED = "not counted"
 _MAX_LISTED = 30  # classes
+_ERASE_LINE = "\x1b[2K"
 _USED_UP = 0.97  # of a budget
 _DESPITE_THE_SUM = {
     DATA_SUMMARY: ", except for the test records' digest",
     BASIS_SKETCH: ", which still shows the words",
+}
+_READABLE = "the coordinator can read"
+_SCORES = "test scores"
+# The short names of the quantities, with what they reveal. Any other is named by its title.
+_NAMES = {
+    HEAD_STATISTICS: "statistics of the records' features and targets",
+    INPUT_MOMENTS: "input moments (they reveal topics and some words)",
+    BASIS_SKETCH: "a basis sketch (it reveals most words of up to 256 records)",
+    DATA_SUMMARY: "a data summary",
+    LEAKAGE_COUNTS: "leakage counts",
+    **dict.fromkeys((CALIBRATION, ANSWER_SUMS, LOSS_SPREAD, NOISED_COUNTS), _SCORES),
 }
 
 
@@ -73,21 +99,28 @@ async def length_and_data_lines(config: WorkerConfig, handshake: HandshakeResult
     survey = None
     try:
         if truncates_texts(handshake.model.task) and check_model(config.model).verdict is not Verdict.FAILED:
-            _announce("Loading the libraries and the tokenizer, and measuring the records' lengths")
-            with suppress(TaskFailed):  # `data_lines` or the worker reports it
+            step = "Loading the libraries and the tokenizer, and measuring the records' lengths"
+            with _announced(step), suppress(TaskFailed):  # `data_lines` or the worker reports it
                 survey = (await trainer.preview(replace(_request(config, handshake), is_survey=True))).survey
         if survey is None or not (survey.lengths or config.policy.privacy):
             return 0, await data_lines(config, handshake, trainer)
         length, why = choose_max_length(survey, config, handshake)
         config = config.model_copy(update={"data": config.data.model_copy(update={"max_length": length})})
-        chosen = f"data.max_length = {length}: {why} (for another: --set data.max_length=N)"
+        chosen = Line(f"data.max_length = {length}: {why} (for another: --set data.max_length=N)")
         return length, [*await data_lines(config, handshake, trainer), chosen]
     finally:
         await trainer.stop()
 
 
-def _announce(step: str) -> None:
-    print(f"{step} ...", file=sys.stderr, flush=True)
+@contextmanager
+def _announced(step: str) -> Iterator[None]:
+    """Say what takes time. A terminal shows that only while it lasts."""
+    is_terminal = sys.stderr.isatty()
+    print(f"{step} ...", end="\r" if is_terminal else "\n", file=sys.stderr, flush=True)
+    try:
+        yield
+    finally:
+        print(_ERASE_LINE * is_terminal, end="", file=sys.stderr, flush=True)
 
 
 def _request(config: WorkerConfig, handshake: HandshakeResult) -> Preview:
@@ -107,9 +140,10 @@ async def data_lines(
         return ["not counted, because a custom training script reads the data"]
     if (check := check_model(config.model)).verdict is Verdict.FAILED:
         return [f"{NOT_COUNTED}: {plain(check.found)}"]
-    _announce("Preparing and counting the records")
+    trainer = trainer or TrainerProcess(config.policy.max_task_seconds)
     try:
-        found = await (trainer or TrainerProcess(config.policy.max_task_seconds)).preview(_request(config, handshake))
+        with _announced("Preparing and counting the records"):
+            found = await trainer.preview(_request(config, handshake))
     except TaskFailed as error:
         # Nobody should consent to a control that cannot work, or without seeing what a chat template drops.
         spec = task_spec(handshake.model.task)
@@ -133,17 +167,18 @@ async def data_lines(
     lines += [f"! {note}" for note in found.notes]
     lines += [f"! {line}" for line in sketch_refusal(config, handshake, found.per_rank, config.rank)]
     if found.example:
-        lines += ["one example as the model reads it, with the trained tokens in [[ ]]:", found.example]
-    return [plain(line) for line in (*lines, *_system_message_lines(config, found))]
+        lines += [Line("one example as the model reads it, with the trained tokens in [[ ]]:"), Line(found.example)]
+    return printable([*lines, *_system_message_lines(config, found)])
 
 
 def _system_message_lines(config: WorkerConfig, found: Previewed) -> Iterator[str]:
     if config.data.system_message and found.prompt_format not in (CHAT, TEMPLATE):
         yield "! data.system_message has no effect, because it needs a language model and records with prompts"
     if not config.data.system_message and found.prompt_format == CHAT and not config.evaluator:
-        yield (
+        yield Line(
             "if the answers have your own name, sign-off or hours, write these into a system message, or the model "
-            "may give another site's: --set data.system_message='You answer for NAME.'"
+            "may give another site's: --set data.system_message='You answer for NAME.'",
+            "if the answers have your name or sign-off, set data.system_message",
         )
 
 
@@ -211,52 +246,50 @@ def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[s
     if is_private and not config.evaluator:
         yield from _noised_sums(config, handshake)
     elif not config.evaluator:
-        yield plain(
-            disclosure.describe_update(
-                trains_core=handshake.trains_core,
-                has_extra_core=handshake.has_extra_core,
-                modules_to_save=handshake.model.modules_to_save,
-                fewest=handshake.min_organisations,
-            )
-        )
-        if handshake.plans_rounds and has_builtin_steps(config):
-            yield from _planned_rounds(config, handshake)
-        elif policy.privacy is None:
-            yield disclosure.PARTIAL_UPDATES.format(batches=MIN_BATCHES)
+        yield from _updates(config, handshake)
     if handshake.protection.is_masked:
-        yield disclosure.MASKING
+        yield Line(disclosure.MASKING, "public keys", reader=_READABLE)
     yield from () if is_private else _sums(config, handshake)
     if offers_preprocessing(config, handshake):
         settings = disclosure.describe_preprocessing(handshake.model.task)
-        yield f"{settings} (to decline: --set policy.may_send_preprocessing=false)"
+        full = f"{settings} (to decline: --set policy.may_send_preprocessing=false)"
+        yield Line(full, "preprocessing settings (published in exports)", reader=_READABLE)
     if policy.may_send_metrics and is_summing(config, handshake) and not is_private:
         seen = disclosure.SUMMED.format(handshake.min_organisations)
-        yield f"{disclosure.describe_metrics(handshake.model.task)}; {seen}"
+        yield Line(f"{disclosure.describe_metrics(handshake.model.task)}; {seen}", _SCORES, reader=_summed(handshake))
     elif policy.may_send_metrics and not is_summing(config, handshake):
-        yield disclosure.describe_metrics(handshake.model.task)
+        yield Line(disclosure.describe_metrics(handshake.model.task), _SCORES, reader=_READABLE)
     yield from _final_reports(config, handshake)
-    yield disclosure.PROGRESS
-    yield disclosure.TECHNICAL
-    yield (
-        "not the records themselves, but see the warning below" if _warning(config, handshake) else "never your records"
-    )
+    yield Line(disclosure.PROGRESS, "record counts, progress", reader=_READABLE)
+    yield Line(disclosure.TECHNICAL, "site and device details, digests", reader=_READABLE)
+    if _warning(config, handshake):
+        yield Line("not the records themselves, but see the warning below", "not the records themselves")
+    else:
+        yield "never your records"
 
 
 def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
     """State who else can read the site's updates, and its privacy budget or what the lack of one means."""
     is_private = handshake.protection is Protection.PRIVATE
     if not (handshake.protection.is_masked or config.evaluator):  # the members can change after a site has consented
-        yield f"! {disclosure.ROUNDS_OF_TWO}"
+        yield Line(
+            f"! {disclosure.ROUNDS_OF_TWO}", "! In a round of two organizations, each can derive the other's update."
+        )
     if (budget := config.policy.privacy) is None:
         if is_private and not config.evaluator:
             yield f"! no privacy budget, although the federation proposes epsilon {handshake.epsilon:g}"
         if warning := _warning(config, handshake):
-            yield f"! {warning}"
+            yield Line(
+                f"! {warning}",
+                "! The adapter can repeat training texts to anyone who has it, including other sites, even with "
+                "secure aggregation. Remove names and secrets, or set a privacy budget.",
+            )
         yield from _listed_words(config, handshake)
         return
-    yield from map(plain, _budget_lines(config, budget))
+    yield from printable(_budget_lines(config, budget))
     usual = f"at most {DEFAULT_DELTA:g}" if is_private or has_noised_counts(config) else "a tenth of 1 / records"
-    yield f"delta, the probability that the guarantee fails, is {format(budget.delta, 'g') if budget.delta else usual}"
+    delta = format(budget.delta, "g") if budget.delta else usual
+    yield Line(f"delta, the probability that the guarantee fails, is {delta}")
     if is_private:
         yield f"the federation proposes epsilon {handshake.epsilon:g} (for another budget: --epsilon N; 0 for none)"
         yield from shared_noise_lines(config)
@@ -276,9 +309,35 @@ def consent_settings(config: WorkerConfig, handshake: HandshakeResult) -> list[s
 def _final_reports(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
     policy = config.policy
     if policy.may_send_gain and policy.may_send_metrics:
-        yield disclosure.GAIN
+        yield Line(disclosure.GAIN, "your own scores alone and together", reader=_READABLE)
     if offers_retention(config, handshake):
-        yield f"{disclosure.RETENTION} (to decline: --set policy.may_send_retention=false)"
+        full = f"{disclosure.RETENTION} (to decline: --set policy.may_send_retention=false)"
+        yield Line(full, "scores on built-in questions", reader=_READABLE)
+
+
+def _summed(handshake: HandshakeResult) -> str:
+    return f"the coordinator sees only sums over {handshake.min_organisations} or more organizations of"
+
+
+def _name_of(quantity: Quantity) -> str:
+    return _NAMES.get(quantity, quantity.title)
+
+
+def _updates(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
+    details: list[str] = []
+    if handshake.plans_rounds and has_builtin_steps(config):
+        details += _planned_rounds(config, handshake)
+    elif config.policy.privacy is None:
+        details.append(disclosure.PARTIAL_UPDATES.format(batches=MIN_BATCHES))
+    full = disclosure.describe_update(
+        trains_core=handshake.trains_core,
+        has_extra_core=handshake.has_extra_core,
+        modules_to_save=handshake.model.modules_to_save,
+        fewest=handshake.min_organisations,
+    )
+    name = "model updates" + " (some from few records)" * bool(details)
+    yield Line(full, name, reader=_summed(handshake) if handshake.min_organisations else _READABLE)
+    yield from map(Line, details)
 
 
 def _planned_rounds(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
@@ -295,14 +354,16 @@ def _listed_words(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
     warning = disclosure.warn_of_listed_words(handshake.model.task, is_masked=handshake.protection.is_masked)
     if not warning or config.evaluator:
         return
-    yield (
+    yield Line(
         f"! {warning} Every site gets each round's adapter. In a round of a hundred short records, most names are "
-        "found, even if they occur only once."
+        "found, even if they occur only once.",
+        f"! {warning}",
     )
     if not freezes_token_layers(config.policy, handshake) and handshake.protection is not Protection.PRIVATE:
-        yield (
+        yield Line(
             "! this federation also trains the layers that see only the token, from which words are listed most "
-            "directly (to decline: --set policy.may_train_token_layers=false)"
+            "directly (to decline: --set policy.may_train_token_layers=false)",
+            "! Token layers are trained too, which reveal words most directly.",
         )
 
 
@@ -324,9 +385,9 @@ def _budget_lines(config: WorkerConfig, budget: PrivacyPolicy) -> Iterator[str]:
     if unit.group_by:
         yield f"the coordinator is told the name {unit.group_by!r}, but no ID"
     if has_noised_counts(config):
-        yield f"it is told the sizes of both splits with noise, counted per {unit}; that takes 1 % of the budget"
+        yield Line(f"it is told the sizes of both splits with noise, counted per {unit}; that takes 1 % of the budget")
     if shared is None:
-        yield f"the budget spans all that the worker in {config.state_dir} trains; any other worker has its own"
+        yield Line(f"the budget spans all that the worker in {config.state_dir} trains; any other worker has its own")
         return
     spent = report_on(folder, budget).spent
     separate = "--set privacy_ledger=own, and the two epsilons then add up"
@@ -352,11 +413,12 @@ def _counts(summary: DataSummary, names: Sequence[str], task: str) -> Iterator[s
                 total = records if split == "training" else 0
             pairs = zip(names, counts, strict=True)
             listed = [f"{name} {count_and_share(n, total) if total else format(n, ',')}" for name, n in pairs]
-            yield f"{split}: {_first(listed)}"
+            yield Line(f"{split}: {_first(listed)}")
     if summary.lengths:
         bins = zip(length_names(LENGTH_EDGES), summary.lengths, strict=True)
-        yield f"tokens: {', '.join(f'{name}: {count:,}' for name, count in bins if count)}"
-        yield f"truncated at {summary.max_length} tokens: {count_and_share(summary.num_truncated, records)}"
+        yield Line(f"tokens: {', '.join(f'{name}: {count:,}' for name, count in bins if count)}")
+        truncated = f"truncated at {summary.max_length} tokens: {count_and_share(summary.num_truncated, records)}"
+        yield truncated if summary.num_truncated else Line(truncated)
     if absent := [name for name, count in zip(names, summary.class_counts, strict=False) if not count]:
         yield f"! no training examples of {_first(absent)}"
     yield from (f"! {finding}" for finding in site_findings(summary))
@@ -375,20 +437,27 @@ def _sums(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
     wording = Wording(handshake.model.task, "you have", has_counts, limits.min_cell_size, is_summed)
     for one, status in offer.statuses.items():
         seen = "; ".join(filter(None, ("the coordinator can read this", one.left_out(limits))))
+        reader = _READABLE
         if fewest and (one.is_uploaded or is_summed):
             seen = disclosure.SUMMED.format(fewest) + _DESPITE_THE_SUM.get(one, "")
+            reader = _summed(handshake)
         sent = f"{one.words(wording)}; {seen} (to decline: --set policy.{one.setting}=false)"
-        yield sent if status is CountsStatus.SENT else f"no {one.title}: {explain_status(status)}"
+        if status is CountsStatus.SENT:
+            yield Line(sent, _name_of(one), reader=reader)
+        else:
+            yield Line(f"no {one.title}: {explain_status(status)}")
 
 
 def _noised_sums(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
     sent = [QUANTITIES[name] for name in offer_by_settings(config, handshake).sent]
     noise = "with noise" if config.policy.privacy else "without noise"
     how = f"{noise}; {disclosure.SUMMED.format(handshake.min_organisations)}"
-    for words in disclosure.describe_noised_sums(has_head=HEAD_STATISTICS in sent):
-        yield f"{words}, {how}"
+    reader = f"{noise}, {_summed(handshake)}"
+    *head, steps = disclosure.describe_noised_sums(has_head=HEAD_STATISTICS in sent)
+    yield from (Line(f"{words}, {how}", _name_of(HEAD_STATISTICS), reader=reader) for words in head)
+    yield Line(f"{steps}, {how}", "gradients", reader=reader)
     wording = Wording(handshake.model.task, "you have", has_class_counts=False, is_summed=True)
     for one in sent:
         if one is not HEAD_STATISTICS:
             decline = f" (to decline: --set policy.{one.setting}=false)" if one.switch else ""
-            yield f"{one.words(wording)}, {how}{decline}"
+            yield Line(f"{one.words(wording)}, {how}{decline}", _name_of(one), reader=reader)

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterator, Mapping
 
+from raflora.cli.joining.lines import Line
 from raflora.common.auth.certificates import digest_of_key, private_key
 from raflora.common.errors import ConfigError
 from raflora.common.privacy.noise import DEFAULT_DELTA, worst_epsilon
@@ -48,7 +49,7 @@ def shared_noise_lines(config: WorkerConfig) -> Iterator[str]:
     if (budget := config.policy.privacy) is None:
         return
     if not budget.shared_noise:
-        yield (
+        yield Line(
             "this site adds the whole noise itself (for a better model, if you trust most other sites: --set "
             f"{_SHARED_NOISE}=true)"
         )

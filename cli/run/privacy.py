@@ -11,7 +11,8 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.support.formatting import counted, plain
+from raflora.cli.joining.consent_record import read_consent
+from raflora.cli.support.formatting import counted, plain, plain_lines
 from raflora.cli.support.output import Format, open_table, print_screen
 from raflora.cli.support.roles import existing_folder, site_settings_of
 from raflora.common.errors import ConfigError
@@ -34,6 +35,7 @@ _RELEASED: Mapping[str, str] = {
     Query.GRADIENTS: "sum of gradients",
     Query.TEST: "test counts",
 }
+_NO_CONSENT = "This folder has no record of consent. `raflora docs data-egress` lists all that can leave a site."
 _TWO_BUDGETS = " Training and test records each have this budget; the figure is that of the side that has spent more."
 _EIGHT_BITS = (
     "rounds trained with 8-bit weights, which these settings select: on a GPU their true epsilon can be larger than "
@@ -47,6 +49,7 @@ def privacy(
     *,
     config: Annotated[Path | None, Parameter(help="The worker's settings file.")] = None,
     set_: Annotated[tuple[str, ...], Parameter(name="--set", help="Override a setting: KEY=VALUE. Repeatable.")] = (),
+    more: Annotated[bool, Parameter(help="Also show all that the site agreed to when it joined.")] = False,
     format: Format = "table",
 ) -> None:
     """Report what this site has sent and its privacy budget.
@@ -74,10 +77,13 @@ def privacy(
     if (past := read_history(state)) and report.left.other_updates:
         warning = warn_of_repeating(past.federation.load.order.task)
         report = replace(report, not_covered=(*filter(None, [warning]), *report.not_covered))
+    consent = {"consent": read_consent(state)} if more else {}
     if format == "json":
-        print(json.dumps({**asdict(report), "state_dir": str(state.absolute())}, indent=2, allow_nan=False))
-    else:
-        print_screen(_screen(report, state.absolute()))
+        print(json.dumps({**asdict(report), "state_dir": str(state.absolute()), **consent}, indent=2, allow_nan=False))
+        return
+    print_screen(_screen(report, state.absolute()))
+    if more:
+        print(f"\n{plain_lines(consent['consent']).rstrip() or _NO_CONSENT}")
 
 
 def _with_policy(settings: WorkerConfig) -> tuple[WorkerConfig, tuple[str, ...]]:

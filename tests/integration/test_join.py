@@ -143,7 +143,7 @@ def test_ctrl_c_at_the_prompt_exits_at_once() -> None:
 import asyncio
 from raflora.cli.joining.join import JoinOptions, _confirm
 async def ask():
-    _confirm(JoinOptions())
+    _confirm(JoinOptions(), print)
 asyncio.run(ask())
 """
     master, terminal = pty.openpty()
