@@ -315,8 +315,8 @@ def _final_reports(config: WorkerConfig, handshake: HandshakeResult) -> Iterator
         yield Line(full, "scores on built-in questions", reader=_READABLE)
 
 
-def _summed(handshake: HandshakeResult) -> str:
-    return f"the coordinator sees only sums over {handshake.min_organisations} or more organizations of"
+def _summed(handshake: HandshakeResult, noise: str = "") -> str:
+    return f"the coordinator sees, {noise}summed over {handshake.min_organisations} or more organizations"
 
 
 def _name_of(quantity: Quantity) -> str:
@@ -363,7 +363,7 @@ def _listed_words(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
         yield Line(
             "! this federation also trains the layers that see only the token, from which words are listed most "
             "directly (to decline: --set policy.may_train_token_layers=false)",
-            "! Token layers are trained too, which reveal words most directly.",
+            "! The trained token layers reveal words most directly.",
         )
 
 
@@ -452,7 +452,7 @@ def _noised_sums(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[s
     sent = [QUANTITIES[name] for name in offer_by_settings(config, handshake).sent]
     noise = "with noise" if config.policy.privacy else "without noise"
     how = f"{noise}; {disclosure.SUMMED.format(handshake.min_organisations)}"
-    reader = f"{noise}, {_summed(handshake)}"
+    reader = _summed(handshake, f"{noise} and ")
     *head, steps = disclosure.describe_noised_sums(has_head=HEAD_STATISTICS in sent)
     yield from (Line(f"{words}, {how}", _name_of(HEAD_STATISTICS), reader=reader) for words in head)
     yield Line(f"{steps}, {how}", "gradients", reader=reader)

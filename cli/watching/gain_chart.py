@@ -6,7 +6,9 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.support.formatting import counted, plain
+from raflora.cli.reports.metrics_text import gains_words, mean_scope
+from raflora.cli.support.formatting import plain
+from raflora.cli.watching.advice import count_unreported_gains
 from raflora.cli.watching.gains import format_gain
 from raflora.v1 import status_pb2 as pb
 
@@ -33,13 +35,14 @@ class Bar:
 class GainChart:
     """The smallest gains, since they show where joining has not paid off."""
 
+    caption: str
     bars: tuple[Bar, ...]
     zero: float  # the place of no gain
-    note: str  # on the sites that are left out
 
 
-def gain_chart(gains: pb.GainsSummary) -> GainChart:
+def gain_chart(status: pb.FederationStatus) -> GainChart:
     """Lay out the chart. A coordinator of an earlier release sends no site's gain, so its chart has no bars."""
+    gains = status.gains
     shown = gains.site_gains[:MAX_BARS]
     ends = [0.0, *(end for site in shown for end in _interval(site.gain))]
     start = min(ends)
@@ -53,14 +56,11 @@ def gain_chart(gains: pb.GainsSummary) -> GainChart:
         verdict = _VERDICTS[outcome] + ", lower loss" * site.has_lower_loss
         low, value, high = ((each - start) / length for each in (low, value, high))
         bars.append(Bar(site.client_id, low, value, high, outcome, figure, verdict))
-    rest = gains.sites - len(bars) if bars else 0
-    return GainChart(
-        tuple(bars), abs(start) / length, f"Not shown: {counted(rest, 'site')} with larger gains." * bool(rest)
-    )
+    return GainChart(_caption(status, len(bars)), tuple(bars), abs(start) / length)
 
 
 def chart_screen(chart: GainChart) -> Group:
-    """Render one row per site, such as "bank-a  ───│███───  +4.1 ± 9.0  inconclusive"."""
+    """Render the caption and one row per site, such as "bank-a  ───│███───  +4.1 ± 9.0  inconclusive"."""
     table = Table.grid(padding=(0, 2))
     table.add_column(overflow="fold")
     table.add_column(no_wrap=True)
@@ -69,7 +69,21 @@ def chart_screen(chart: GainChart) -> Group:
     for bar in chart.bars:
         cells = Text(_drawn(bar, chart.zero), _STYLES[bar.outcome]), Text(plain(bar.figure)), bar.verdict
         table.add_row(Text(plain(bar.site)), *cells)
-    return Group(table, *([Text(chart.note, "dim")] if chart.note else []))
+    return Group(Text(chart.caption), *([table] if chart.bars else []))
+
+
+def _caption(status: pb.FederationStatus, num_bars: int) -> str:
+    """State the mean gain, and count the sites as far as the bars do not show them."""
+    gains = status.gains
+    silent = count_unreported_gains(status)
+    mean, rest = gains_words(gains, silent)
+    if num_bars == gains.sites:
+        rest = mean_scope(gains) + f"; {silent} more did not report" * bool(silent)
+    elif num_bars:
+        rest += f". The {num_bars} smallest gains"
+    if gains.metric_name == status.summary.score.metric:  # the headline has named it
+        rest = rest.removeprefix(f" of {gains.metric_name}")
+    return f"Gain over local-only training: {mean}{rest}"
 
 
 def _interval(gain: pb.Gain) -> tuple[float, float, float]:

@@ -99,9 +99,7 @@ def summary_table(status: status_pb2.FederationStatus, *, is_brief: bool = False
             for sentence in answer.details:
                 table.add_row("", Text(plain(sentence)))
         if question == QUALITY and status.HasField("gains"):
-            table.add_row("", gains_line(status.gains, count_unreported_gains(status)))
-            if (chart := gain_chart(status.gains)).bars:
-                table.add_row("", chart_screen(chart))
+            table.add_row("", chart_screen(gain_chart(status)))
         if shows_more:
             for sentence in answer.more:
                 table.add_row("", Text(plain(sentence)))

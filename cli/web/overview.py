@@ -224,7 +224,7 @@ def _gains(status: pb.FederationStatus) -> dict[str, Any] | None:
         "mean": json_number(gains.mean),
         "scope": mean_scope(gains),
         "words": "".join(gains_words(gains, count_unreported_gains(status))),
-        "chart": asdict(gain_chart(gains)),
+        "chart": asdict(gain_chart(status)),
     }
 
 

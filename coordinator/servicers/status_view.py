@@ -130,7 +130,8 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
 def _site_gains(state: State) -> list[pb.SiteGain]:
     smallest = sorted(state.reported_gains.items(), key=lambda both: (both[1].difference, both[0]))[:_MAX_LISTED]
     return [
-        pb.SiteGain(client_id=name, gain=asdict(gain), has_lower_loss=gain.has_lower_loss) for name, gain in smallest
+        pb.SiteGain(client_id=name, gain=asdict(gain), has_lower_loss=bool(gain.has_lower_loss))
+        for name, gain in smallest
     ]
 
 

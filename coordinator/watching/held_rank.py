@@ -19,7 +19,7 @@ class HeldRank:
     rank: int
     highest_granted: int
     holders: frozenset[str]  # the sites that were granted exactly `rank`
-    lowered: frozenset[str]  # the sites that were granted more
+    num_lowered: int  # the sites that were granted more
 
 
 def held_rank(state: State) -> HeldRank | None:
@@ -29,7 +29,7 @@ def held_rank(state: State) -> HeldRank | None:
     trained = {name: rank for name, rank in _latest_ranks(state).items() if name in state.clients}
     sites = [state.clients[name] for name in trained]
     rank = max(trained.values(), default=0)
-    lowered = frozenset(site.client_id for site in sites if site.rank > rank)
+    lowered = sum(site.rank > rank for site in sites)
     if not lowered or shared_rank(state.known_rules, sites) != rank:  # a granted rank may have changed since
         return None
     holders = frozenset(site.client_id for site in sites if site.rank == rank)
@@ -50,11 +50,9 @@ def lowered_rank(state: State, client: Client) -> int | None:
 
 def held_rank_sentence(state: State, held: HeldRank) -> str:
     """Tell the operator which sites hold the rank down."""
-    holds = "holds" if len(held.holders) == 1 else "hold"
     return (
-        f"{named_sites(state, held.holders)} {holds} {named_sites(state, held.lowered)} to rank {held.rank}, in place "
-        f"of up to {held.highest_granted}: secure aggregation needs {state.known_rules.min_organisations} "
-        "organizations at a rank."
+        f"Secure aggregation limits training to rank {held.rank}, the rank of {named_sites(state, held.holders)}; "
+        f"others could train up to {held.highest_granted}."
     )
 
 
@@ -66,11 +64,11 @@ def holder_warning(state: State, client_id: str) -> str:
     remedy = "If its device allows, set a higher `rank` in its settings and restart the worker"
     if held.rank < state.clients[client_id].profile.max_rank:
         remedy = "It has offered a higher rank, which the operator can grant with `raflora set-rank`"
-    others = f"{len(held.lowered)} other site{'s' * (len(held.lowered) > 1)}"
+    others = f"{held.num_lowered} other site{'s' * (held.num_lowered > 1)}"
     return (
         f"{others} could train up to rank {held.highest_granted}, but secure aggregation needs "
-        f"{state.known_rules.min_organisations} organizations at a rank, and this site has rank {held.rank}. The "
-        f"loss can end higher for all. {remedy}."
+        f"{state.known_rules.min_organisations} organizations at a rank, so the loss can end higher for all. "
+        f"{remedy}."
     )
 
 

@@ -82,9 +82,8 @@ def quality_of(state: State, evaluated: MainScore, *, has_head: bool) -> Answer:
     sites = site_scores(state, score)
     headline = _headline(score)
     doubts = [*_doubts(score), *_worst_site(state, score, sites), *_caveats(state, score)]
-    if _has_constant_baseline(score) and _is_trivial(score):
-        headline += f", not clearly better than {_CONSTANT_ANSWER}"
-        doubts.remove(_no_better(score))
+    if score.chance is not None and _has_baseline_in_headline(score):
+        headline += f", not clearly better than {_CONSTANT_ANSWER} ({_figure(score, score.chance)})"
     details = _starting_points(score), f"{_interval(score)} {_source(state, score)}", " ".join(doubts)
     more = (*more, *_explanations(state, score, has_head=has_head))
     is_settled = state.has_finished or not score.is_gain_uncertain
@@ -138,8 +137,8 @@ def _is_trivial(score: MainScore) -> bool:
     return score.round > 0 and score.reaches_chance(score.estimate)
 
 
-def _no_better(score: MainScore) -> str:
-    return f"The model is not clearly better than {chance_title_of(score)}."
+def _has_baseline_in_headline(score: MainScore) -> bool:
+    return _has_constant_baseline(score) and _is_trivial(score)
 
 
 def _doubts(score: MainScore) -> Iterator[str]:
@@ -152,8 +151,8 @@ def _doubts(score: MainScore) -> Iterator[str]:
             yield "The difference is within the uncertainty."
     elif score.is_gain_uncertain:
         yield "The gain over round 0 is within the uncertainty."
-    if _is_trivial(score):
-        yield _no_better(score)
+    if _is_trivial(score) and not _has_baseline_in_headline(score):
+        yield "The model is not clearly better than chance."
     if score.rules.metric == ROUGE_L:
         yield "This is not the share of right answers: similar wording can hide wrong facts."
 
@@ -264,7 +263,7 @@ def _interval(score: MainScore) -> str:
 
 
 def _starting_points(score: MainScore) -> str:
-    figures = [_chance(score)]
+    figures = [] if _has_baseline_in_headline(score) else [_chance(score)]
     if score.round:
         initial = _figure(score, score.initial.value) if score.initial else "not measured"
         initial += " at the same sites" * score.is_initial_of_other_sites

@@ -108,7 +108,7 @@ def test_screens_and_metrics_show_the_gains() -> None:
         "mean": 0.0167,
         "scope": "",
         "words": "+1.7 points; 1 of 3 sites better, 1 worse, 1 inconclusive, 5 more did not report",
-        "chart": {"bars": (), "zero": 0, "note": ""},
+        "chart": {"caption": f"{line}, 5 more did not report", "bars": (), "zero": 0},
     }
 
 
@@ -121,9 +121,12 @@ def status_with(*gains: Gain) -> pb.FederationStatus:
 def test_the_first_answer_draws_each_gain_from_0_with_its_interval() -> None:
     status = status_with(Gain(0.5, 0.44, 0.5, 0.02, "together"), Gain(0.5, 0.5, 0.54, 0.08, "home"))
     status.gains.site_gains[1].has_lower_loss = True
+    status.clients_known = 3
     screen = shown(status_screen(status))
     first = [line.strip() for line in screen.partition("What protects it?")[0].splitlines()]
-    assert first[-2:] == [
+    assert first[-3:] == [
+        "Gain over local-only training: -1.0 points of accuracy with personalization, -3.0 without; "
+        "1 more did not report",
         "[red]0  ──██████│              -6.0 ± 2.0  worse",
         "[red]1      ────│████────────  +4.0 ± 8.0  inconclusive, lower loss",
     ]
@@ -131,9 +134,10 @@ def test_the_first_answer_draws_each_gain_from_0_with_its_interval() -> None:
 
 
 def test_the_chart_counts_the_sites_that_it_leaves_out_and_names_another_metric() -> None:
-    chart = gain_chart(status_with(replace(GAIN, metric_name="f1"), *[GAIN] * (MAX_BARS + 1)).gains)
+    chart = gain_chart(status_with(replace(GAIN, metric_name="f1"), *[GAIN] * (MAX_BARS + 1)))
     assert [bar.figure for bar in chart.bars[:2]] == ["+10.0 ± 5.0 f1", "+10.0 ± 5.0"]
-    assert (len(chart.bars), chart.note) == (MAX_BARS, "Not shown: 2 sites with larger gains.")
+    assert len(chart.bars) == MAX_BARS
+    assert chart.caption.endswith("8 of 8 sites better. The 6 smallest gains")
     assert build_overview(pb.FederationStatus(), ())["gains"] is None
 
     told = pb.ClientSummary(client_id="ada", gain=pb.Gain(**asdict(GAIN)))

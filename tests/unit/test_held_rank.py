@@ -24,7 +24,7 @@ def test_the_summary_names_the_site_during_a_round_and_after_the_last_one() -> N
     running = federation(ada=2, bob=8, cem=4)
     for state in (running, after(*one_round(), start=running)):
         assert summary_of(state, config_of(), verdict_of(state, 0.1)).quality.details[-1] == (
-            "ada holds bob, cem to rank 2, in place of up to 8: secure aggregation needs 3 organizations at a rank."
+            "Secure aggregation limits training to rank 2, the rank of ada; others could train up to 8."
         )
         assert [lowered_rank(state, state.clients[name]) for name in (ADA, BOB, CEM)] == [None, 2, 2]
 

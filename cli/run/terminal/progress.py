@@ -28,6 +28,7 @@ _NOTICES = re.compile(
     r"to mark answers|the list of opt-outs has changed|the opt-outs have changed|leakage test"
 )
 _REQUESTS = {ANSWER_SCORES: "final scoring", LEAKAGE: "leakage test"}
+_ENDINGS = ("why", "message", "page")  # fields that continue the sentence
 _CONTEXT = frozenset({"event", "level", "timestamp", "client", "federation", "role", "exception"})
 
 
@@ -56,7 +57,7 @@ def after_event(line: ProgressLine, event: Event) -> ProgressLine:
     if name == "training":
         return ProgressLine(line.stage, f"training at rank {event['rank']}")
     if name in _ACTIVITIES or _ONGOING.match(name):
-        activity = _ACTIVITIES.get(name, name.removesuffix("."))
+        activity = _ACTIVITIES.get(name, name[0].lower() + name[1:].removesuffix("."))
         return ProgressLine(_STAGES.get(name, line.stage), activity, event.get("done", 0), event.get("of", 0))
     return line
 
@@ -75,7 +76,7 @@ def after_task(task: Task) -> ProgressLine:
 def after_report(line: ProgressLine, report: ProgressMade) -> ProgressLine:
     """Return the line after the trainer's report. An activity that says more than the report's name stays."""
     says_more = ("training", "local fine-tuning", "improving", "fine-tuning") if report.activity == "training" else ()
-    keeps = line.activity.startswith(says_more) or line.activity.startswith(("asking", "generating", "Scoring"))
+    keeps = line.activity.startswith(says_more) or line.activity.startswith(("asking", "generating", "scoring model"))
     return replace(
         line, activity=line.activity if keeps else report.activity, step=report.step, steps=report.total_steps
     )
@@ -91,6 +92,6 @@ def message_of(event: Event) -> str:
     name = str(event["event"])
     if not (is_problem(event) or _NOTICES.match(name)):
         return ""
-    fields = ", ".join(f"{key} {value}" for key, value in event.items() if key not in _CONTEXT and key != "why")
-    message = name + f" ({fields})" * bool(fields) + (f": {event['why']}" if event.get("why") else "")
+    fields = ", ".join(f"{key} {value}" for key, value in event.items() if key not in (*_CONTEXT, *_ENDINGS))
+    message = name + f" ({fields})" * bool(fields) + "".join(f": {event[key]}" for key in _ENDINGS if event.get(key))
     return "\n".join(filter(None, (f"! {message}" if is_problem(event) else message, event.get("exception"))))

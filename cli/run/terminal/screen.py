@@ -26,7 +26,9 @@ from raflora.worker.agent.personalization.gain import Gain
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer_protocol import ProgressMade
 
-_BAR_WIDTH = 16
+_BAR_WIDTH = 12
+_STEPS_WIDTH = 11
+_TIME_WIDTH = 8
 _REFRESHES_PER_SECOND = 4
 _MAX_LINE_CHARACTERS = 1 << 20  # of the trainer's output; a longer line is shown in pieces
 
@@ -67,8 +69,8 @@ class WorkerScreen(logging.Handler):
             SpinnerColumn(),
             TextColumn("{task.description}", markup=False, table_column=title),
             BarColumn(_BAR_WIDTH),
-            TextColumn("{task.fields[steps]}"),
-            TimeRemainingColumn(compact=True),
+            TextColumn("{task.fields[steps]}", table_column=Column(width=_STEPS_WIDTH, no_wrap=True)),
+            TimeRemainingColumn(compact=True, table_column=Column(width=_TIME_WIDTH, no_wrap=True)),
             console=console,
             transient=True,
             expand=True,

@@ -2,7 +2,7 @@
 
 import { el } from "./dom.js";
 import { table } from "./lists.js";
-import { capital, count, counted, known, measure, NOTHING, scoreFigure, share } from "./words.js";
+import { capital, count, counted, known, measure, NOTHING, scoreFigure, share, unbroken } from "./words.js";
 
 const MAX_SITES = 6; // more would not fit on the page
 const TASKS = { "causal-lm": "text generation", dpo: "text generation from preferences", seq2seq: "text-to-text generation" };
@@ -70,7 +70,7 @@ function result(glance, trainers) {
   const worst = worstSite(glance, trainers);
   const why = trainers.some((site) => site.gain) ? "The sites' reports below are too few or too different to name the worst site." : "The coordinator sees no site's own score, so the worst site is not known.";
   const tiles = [
-    ["The shared model", figure(score.value), known(score.low) && `95 % interval: ${figure(score.low)} to ${figure(score.high)}`],
+    ["The shared model", figure(score.value), known(score.low) && unbroken(`95 % interval: ${figure(score.low)} to ${figure(score.high)}`)],
     [capital(score.chance_title), figure(score.chance), known(score.chance) ? "needs no training" : "not known for this score"],
     ["Before the first round", figure(score.initial), !known(score.initial) && "not measured on these records"],
     worst,

@@ -1,12 +1,10 @@
 // The three answers with which the overview opens. The coordinator words them.
 
 import { el, said, svg } from "./dom.js";
+import { unbroken } from "./words.js";
 
 export const summaryCards = ({ answers, gains }) =>
   answers.length > 0 && el("div", { class: "answers", id: "summary" }, answers.map((each, place) => answer(each, place === 0 && gains)));
-
-// Keep a percent sign on the line of its number.
-const unbroken = (text) => text.replaceAll(" %", "\u00a0%");
 
 const paragraph = (sentence) => el("p", {}, said(unbroken(sentence)));
 
@@ -22,12 +20,11 @@ const answer = ({ question, headline, details, more, command, needs_attention: n
     more.length > 0 && el("details", {}, el("summary", {}, "More figures"), more.map(paragraph)),
   );
 
-const gainChart = ({ words, chart: { bars, zero, note } }) =>
+const gainChart = ({ chart: { caption, bars, zero } }) =>
   el("figure", { id: "gains" },
-    el("figcaption", {}, `Gain over local-only training: ${words}`),
+    el("figcaption", {}, caption),
     bars.length > 0 && el("table", {}, el("tbody", {}, bars.map((each) =>
-      el("tr", {}, el("th", { scope: "row" }, el("bdi", {}, each.site)), el("td", {}, gainBar(each, zero)), el("td", {}, each.figure), el("td", {}, each.verdict))))),
-    note && el("p", { class: "faint" }, note));
+      el("tr", {}, el("th", { scope: "row" }, el("bdi", {}, each.site)), el("td", {}, gainBar(each, zero)), el("td", {}, each.figure), el("td", {}, each.verdict))))));
 
 const at = (place) => `${100 * place}%`;
 

@@ -25,6 +25,8 @@ export function bytes(value) {
 }
 
 export const percent = (share) => (known(share) ? `${(100 * share).toFixed(1)} %` : NOTHING);
+// Keep a percent sign on the line of its number.
+export const unbroken = (text) => text.replaceAll(" %", "\u00a0%");
 export const decimals = (value) =>
   !known(value) ? NOTHING : value !== 0 && Math.abs(value) < 0.01 ? value.toExponential(1) : value.toFixed(3);
 export const scoreFigure = (score, value) => (score.is_percentage ? percent(value) : decimals(value));
