@@ -84,7 +84,7 @@ def quality_of(state: State, evaluated: MainScore, *, has_head: bool) -> Answer:
     doubts = [*_doubts(score), *_worst_site(state, score, sites), *_caveats(state, score)]
     if score.chance is not None and _has_baseline_in_headline(score):
         headline += f", not clearly better than {_CONSTANT_ANSWER} ({_figure(score, score.chance)})"
-    details = _starting_points(score), f"{_interval(score)} {_source(state, score)}", " ".join(doubts)
+    details = _starting_points(score), f"{_source(state, score)} {_interval(score)}", " ".join(doubts)
     more = (*more, *_explanations(state, score, has_head=has_head))
     is_settled = state.has_finished or not score.is_gain_uncertain
     is_poor = score.round > 0 and ((score.has_not_improved and is_settled) or score.reaches_chance(score.estimate))

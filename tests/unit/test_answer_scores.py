@@ -100,7 +100,7 @@ def test_the_sites_that_offer_it_score_the_best_round_once():
     assert found.headline == "75 % of the answers are wholly right"
     assert found.details == (
         "Always giving the same answer: 50 %. Round 0, before training: 0 %.",
-        "95 % interval: 60 % to 86 %. Measured in round 1, the best trained one, on 40 test records at ada, bob.",
+        "Measured in round 1, the best trained one, on 40 test records at ada, bob. 95 % interval: 60 % to 86 %.",
         "Worst site: bob, with 50 % on 20 test records. Before training, most answers ran on past their length limit, "
         "and scored 0.",
     )
@@ -125,7 +125,7 @@ def test_sites_with_the_same_questions_all_count_but_add_no_records():
         state = state.with_client(replace(client, profile=replace(client.profile, data=DataSummary(test_digest="a"))))
     state = scored(state, ada=totals(LABELS, LABELS), bob=totals(LABELS, LABELS[::-1]))
     assert quality(state).headline.startswith("50 %")
-    assert quality(state).details[1].endswith("on 40 test records at ada, bob.")
+    assert "on 40 test records at ada, bob." in quality(state).details[1]
 
 
 @pytest.mark.parametrize("references", [["no"] * 47 + ["yes"] * 3, ["no"] * 19 + ["yes"], TEXTS])
@@ -194,7 +194,7 @@ def test_a_loss_on_other_test_records_starts_the_search_for_the_best_round_again
 @pytest.mark.parametrize(("loss", "is_unstable"), [(1.19, False), (1.2, True)])
 def test_a_loss_is_unstable_only_outside_the_best_round_s_interval(loss, is_unstable):
     state = trained(losses=(1.0, loss))
-    assert quality(state).details[1].startswith("95 % interval: 0.804 to 1.196.")
+    assert quality(state).details[1].endswith("95 % interval: 0.804 to 1.196.")
     assert (verdict_of(state, 1.0).trend == "unstable") == is_unstable
 
 

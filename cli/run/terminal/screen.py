@@ -9,7 +9,8 @@ from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 
 import structlog
-from rich.console import Console
+from rich.console import Console, RenderableType
+from rich.constrain import Constrain
 from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeRemainingColumn
 from rich.table import Column
 from rich.text import Text
@@ -54,6 +55,13 @@ def worker_screen(config: WorkerConfig) -> Iterator[None]:
             root.handlers = before
 
 
+class _Bar(Progress):
+    """A progress line that leaves room for the echo of Ctrl-C. A line that wraps would stay on the screen."""
+
+    def get_renderables(self) -> Iterator[RenderableType]:
+        yield Constrain(self.make_tasks_table(self.tasks), stderr_console().width - len("^C "))
+
+
 class WorkerScreen(logging.Handler):
     """The `Display` for a terminal, and the handler of the worker's log events."""
 
@@ -65,7 +73,7 @@ class WorkerScreen(logging.Handler):
         self._rest = ""  # of the trainer's output, after its last line break
         self._evaluations: list[Event] = []  # the first and the latest
         title = Column(no_wrap=True, overflow="ellipsis", ratio=1)
-        self.bar = Progress(
+        self.bar = _Bar(
             SpinnerColumn(),
             TextColumn("{task.description}", markup=False, table_column=title),
             BarColumn(_BAR_WIDTH),
