@@ -1,21 +1,43 @@
 """The chart of the sites' gains over local-only training, for the terminal and the dashboard. Pure."""
 
 from dataclasses import dataclass
-
-from rich.console import Group
-from rich.table import Table
-from rich.text import Text
+from typing import Protocol
 
 from raflora.cli.reports.metrics_text import gains_words, mean_scope
-from raflora.cli.support.formatting import plain
 from raflora.cli.watching.advice import count_unreported_gains
-from raflora.cli.watching.gains import format_gain
 from raflora.v1 import status_pb2 as pb
 
 MAX_BARS = 6
-_WIDTH = 21  # cells
 _VERDICTS = {"better": "better", "worse": "worse", "unclear": "inconclusive"}
-_STYLES = {"better": "green", "worse": "red", "unclear": "dim"}
+
+
+class SiteGain(Protocol):
+    """A site's gain, read from the site's own file or from the coordinator."""
+
+    @property
+    def alone(self) -> float:
+        """The local-only baseline's score, from 0 to 1, on the site's test records."""
+        ...
+
+    @property
+    def together(self) -> float:
+        """The global adapter's score on the same records."""
+        ...
+
+    @property
+    def home(self) -> float:
+        """The personalized adapter's score on the same records."""
+        ...
+
+    @property
+    def give_or_take(self) -> float:
+        """The half-width of the gain's 95% confidence interval."""
+        ...
+
+    @property
+    def kept(self) -> str:
+        """Which of the three adapters the site keeps."""
+        ...
 
 
 @dataclass(frozen=True)
@@ -59,17 +81,11 @@ def gain_chart(status: pb.FederationStatus) -> GainChart:
     return GainChart(_caption(status, len(bars)), tuple(bars), abs(start) / length)
 
 
-def chart_screen(chart: GainChart) -> Group:
-    """Render the caption and one row per site, such as "bank-a  ───│███───  +4.1 ± 9.0  inconclusive"."""
-    table = Table.grid(padding=(0, 2))
-    table.add_column(overflow="fold")
-    table.add_column(no_wrap=True)
-    table.add_column(justify="right")
-    table.add_column()
-    for bar in chart.bars:
-        cells = Text(_drawn(bar, chart.zero), _STYLES[bar.outcome]), Text(plain(bar.figure)), bar.verdict
-        table.add_row(Text(plain(bar.site)), *cells)
-    return Group(Text(chart.caption), *([table] if chart.bars else []))
+def format_gain(gain: SiteGain) -> str:
+    """Format a gain in percentage points, such as "+4.1 ± 2.0"."""
+    federated = gain.together if gain.kept == "together" else gain.home
+    # Subtract the rounded scores, so that the gain matches the numbers displayed next to it.
+    return f"{round(100 * federated, 1) - round(100 * gain.alone, 1):+.1f} ± {100 * gain.give_or_take:.1f}"
 
 
 def _caption(status: pb.FederationStatus, num_bars: int) -> str:
@@ -89,12 +105,3 @@ def _caption(status: pb.FederationStatus, num_bars: int) -> str:
 def _interval(gain: pb.Gain) -> tuple[float, float, float]:
     difference = (gain.together if gain.kept == "together" else gain.home) - gain.alone
     return difference - gain.give_or_take, difference, difference + gain.give_or_take
-
-
-def _drawn(bar: Bar, zero: float) -> str:
-    """Draw a bar from 0 to the gain, over a line for its 95 % interval."""
-    low, value, high, axis = (round(place * (_WIDTH - 1)) for place in (bar.low, bar.value, bar.high, zero))
-    cells = dict.fromkeys(range(low, high + 1), "─")
-    cells |= dict.fromkeys(range(min(axis, value), max(axis, value) + 1), "█")
-    cells[axis] = "│"
-    return "".join(cells.get(place, " ") for place in range(_WIDTH))

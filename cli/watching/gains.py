@@ -1,17 +1,20 @@
 """The display of each site's gain over local-only training."""
 
 from collections.abc import Mapping
-from typing import Protocol
 
+from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
 from raflora.cli.reports.metrics_text import gains_words
 from raflora.cli.support.formatting import NOTHING, percent, plain
 from raflora.cli.support.output import open_table
+from raflora.cli.watching.gain_chart import Bar, GainChart, SiteGain, format_gain
 from raflora.v1 import status_pb2
 
 _KEPT = {"alone": "local-only", "together": "global", "home": "personalized"}  # column heading by Gain.kept value
+_WIDTH = 21  # cells
+_STYLES = {"better": "green", "worse": "red", "unclear": "dim"}
 
 
 def gains_line(gains: status_pb2.GainsSummary, silent: int = 0) -> Text:
@@ -21,42 +24,6 @@ def gains_line(gains: status_pb2.GainsSummary, silent: int = 0) -> Text:
     """
     mean, rest = gains_words(gains, silent)
     return Text.assemble(("Gain over local-only training: ", "dim"), (mean, "bold"), rest)
-
-
-class SiteGain(Protocol):
-    """A site's gain, read from the site's own file or from the coordinator."""
-
-    @property
-    def alone(self) -> float:
-        """The local-only baseline's score, from 0 to 1, on the site's test records."""
-        ...
-
-    @property
-    def together(self) -> float:
-        """The global adapter's score on the same records."""
-        ...
-
-    @property
-    def home(self) -> float:
-        """The personalized adapter's score on the same records."""
-        ...
-
-    @property
-    def give_or_take(self) -> float:
-        """The half-width of the gain's 95% confidence interval."""
-        ...
-
-    @property
-    def kept(self) -> str:
-        """Which of the three adapters the site keeps."""
-        ...
-
-
-def format_gain(gain: SiteGain) -> str:
-    """Format a gain in percentage points, such as "+4.1 ± 2.0"."""
-    federated = gain.together if gain.kept == "together" else gain.home
-    # Subtract the rounded scores, so that the gain matches the numbers displayed next to it.
-    return f"{round(100 * federated, 1) - round(100 * gain.alone, 1):+.1f} ± {100 * gain.give_or_take:.1f}"
 
 
 def gain_of(client: status_pb2.ClientSummary) -> str:
@@ -79,3 +46,25 @@ def gains_table(gains: Mapping[str, SiteGain]) -> Table:
         better = "0.0" if gain.kept == "alone" else format_gain(gain)
         table.add_row(Text(plain(site)), *shares, _KEPT.get(gain.kept, NOTHING), better)
     return table
+
+
+def chart_screen(chart: GainChart) -> Group:
+    """Render the caption and one row per site, such as "bank-a  ───│███───  +4.1 ± 9.0  inconclusive"."""
+    table = Table.grid(padding=(0, 2))
+    table.add_column(overflow="fold")
+    table.add_column(no_wrap=True)
+    table.add_column(justify="right")
+    table.add_column()
+    for bar in chart.bars:
+        cells = Text(_drawn(bar, chart.zero), _STYLES[bar.outcome]), Text(plain(bar.figure)), bar.verdict
+        table.add_row(Text(plain(bar.site)), *cells)
+    return Group(Text(chart.caption), *([table] if chart.bars else []))
+
+
+def _drawn(bar: Bar, zero: float) -> str:
+    """Draw a bar from 0 to the gain, over a line for its 95 % interval."""
+    low, value, high, axis = (round(place * (_WIDTH - 1)) for place in (bar.low, bar.value, bar.high, zero))
+    cells = dict.fromkeys(range(low, high + 1), "─")
+    cells |= dict.fromkeys(range(min(axis, value), max(axis, value) + 1), "█")
+    cells[axis] = "│"
+    return "".join(cells.get(place, " ") for place in range(_WIDTH))

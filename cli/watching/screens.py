@@ -19,8 +19,8 @@ from raflora.cli.support.formatting import NOTHING, counted, decimals, human_sec
 from raflora.cli.support.output import open_table
 from raflora.cli.watching.advice import count_unreported_gains
 from raflora.cli.watching.evaluation_screen import best_line, eval_loss, evaluation_lines, headline, headline_names
-from raflora.cli.watching.gain_chart import chart_screen, gain_chart
-from raflora.cli.watching.gains import gain_of, gains_line
+from raflora.cli.watching.gain_chart import gain_chart
+from raflora.cli.watching.gains import chart_screen, gain_of, gains_line
 from raflora.cli.watching.summary import QUALITY, answers_in, shown_forecast, shown_reports
 from raflora.cli.watching.training_screen import training_lines, verdict_line
 from raflora.common.text.formatting import human_bytes

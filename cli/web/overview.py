@@ -31,7 +31,6 @@ _WAITING = frozenset({pb.PHASE_WAITING_FOR_SPEC, pb.PHASE_WAITING_FOR_CLIENTS})
 def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float]) -> dict[str, Any]:
     """Return the data of the overview page. `recent_seconds` holds the total duration of each recent round."""
     conditions = [condition_of(assignment) for assignment in status.assignments]
-    held = status.held_rank
     return {
         "answers": [_answer(*each) for each in answers_in(status).items()],
         "score": _score(status.summary.score) if status.summary.score.title else None,
@@ -43,7 +42,7 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
         "task": status.task,
         "method": status.method,
         "global_rank": status.global_rank,
-        "held_rank": {"rank": held.rank, "sentence": held.sentence} if held.rank else None,
+        "held_rank": _held_rank(status.held_rank),
         "whole_adapter": status.whole_adapter,
         "manifest_digest": status.manifest_digest,
         "adapter_digest": status.adapter_digest,
@@ -166,6 +165,10 @@ def _score(score: pb.MainScore) -> dict[str, Any]:
         "has_too_few": score.has_too_few,
         "findings": list(score.findings),
     }
+
+
+def _held_rank(held: pb.HeldRank) -> dict[str, Any] | None:
+    return {"rank": held.rank, "sentence": held.sentence} if held.rank else None
 
 
 def _discarded_spans(status: pb.FederationStatus) -> list[tuple[int, int]]:

@@ -11,9 +11,9 @@ from rich.console import Console
 
 from raflora.cli.run.terminal.log_file import FILE_NAME, LogFile
 from raflora.cli.run.terminal.progress import ProgressLine, after_event, after_report
-from raflora.cli.run.terminal.result import result_table
 from raflora.cli.run.terminal.screen import WorkerScreen
 from raflora.worker.agent.personalization.gain import Gain
+from raflora.worker.agent.personalization.result_table import result_table
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.trainer_protocol import ProgressMade
 
@@ -68,18 +68,17 @@ def test_without_a_comparison_the_table_has_the_first_and_the_last_evaluation(sc
     screen.take_output(logged("evaluated", round=0, eval_loss=2.0))
     for number in (1, 2):
         screen.take_output(logged("evaluated", round=number, accuracy=0.4 * number, eval_loss=1 / number))
-    screen.conclude(Gain("There are too few test records.", Kept.HOME), ("Use it.",))
+    screen.conclude(result_table(Gain("There are too few test records.", Kept.HOME)), ("Use it.",))
     assert [" ".join(line.split()) for line in shown.getvalue().splitlines() if line] == [
         "Global adapter on your test records accuracy loss",
         "after round 0 - 2.000",
         "after round 2 80.0 % 0.500",
-        "There are too few test records.",
         "Use it.",
     ]
 
 
 def test_a_classifier_gets_a_table_of_its_three_adapters() -> None:
-    assert result_table(Gain("", Kept.TOGETHER, 50, alone=0.6, together=0.8, home=0.7, metric="accuracy"), ()) == [
+    assert result_table(Gain("", Kept.TOGETHER, 50, alone=0.6, together=0.8, home=0.7, metric="accuracy")) == [
         "Model                 accuracy",
         "Local-only adapter      60.0 %",
         "Global adapter          80.0 %  <- your model",

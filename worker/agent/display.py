@@ -1,12 +1,11 @@
 """What a worker tells a person at a terminal besides its log events. The command line provides the display."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Protocol
 
 from raflora.worker.agent.messages import Task
-from raflora.worker.agent.personalization.gain import Gain
 from raflora.worker.trainer_protocol import ProgressMade
 
 
@@ -22,8 +21,8 @@ class Display(Protocol):
     def take_output(self, text: str) -> None:
         """Take the next piece of the trainer's standard error, which may end within a line."""
 
-    def conclude(self, gain: Gain | None, sentences: tuple[str, ...]) -> None:
-        """Show the site's result, and these sentences below it."""
+    def conclude(self, table: Sequence[str], sentences: Sequence[str]) -> None:
+        """Show the table of the site's models, which may be empty, and these sentences below it."""
 
 
 _current: ContextVar[Display | None] = ContextVar("display", default=None)

@@ -82,6 +82,7 @@ from raflora.worker.agent.messages import (
 )
 from raflora.worker.agent.momentum_store import delete_momentum_files
 from raflora.worker.agent.personalization.data_digest import opt_out_stamp
+from raflora.worker.agent.personalization.result_table import result_table
 from raflora.worker.agent.personalization.scheduler import PersonalizationScheduler
 from raflora.worker.agent.privacy.counts import NoisedCounts, has_noised_counts, noised_counts
 from raflora.worker.agent.privacy.disclosure import claim_of, reported_examples, reported_speed
@@ -415,7 +416,7 @@ class Agent:
         copy.log_usage(gain)
         if display := current_display():
             ending = f"The federation is over ({polled.status_sentence})."
-            display.conclude(gain, copy.closing_sentences(gain) or (ending,))
+            display.conclude(result_table(gain) if gain else (), copy.closing_sentences(gain) or (ending,))
 
     async def _run_task(self, task: Task, terms: JoinTerms) -> bool:
         """Run a task and return whether it completed, as opposed to being revoked or reported as failed."""

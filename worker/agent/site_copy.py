@@ -105,9 +105,10 @@ class SiteCopy:
             log.info(line)
 
     def closing_sentences(self, gain: Gain | None) -> tuple[str, ...]:
-        """Return what the copy keeps, unless a warning or the gain has said so, and how to use the adapters."""
+        """Return the verdict, what the copy keeps unless a warning or the table says so, and how to use it."""
         kept = () if gain and gain.retention else self._retention
-        return (*kept, *(f"{line[0].upper()}{line[1:]}" for line in self._usages(gain)))
+        verdict = (gain.sentence,) if gain else ()
+        return (*verdict, *kept, *(f"{line[0].upper()}{line[1:]}" for line in self._usages(gain)))
 
     def _usages(self, gain: Gain | None) -> Iterator[str]:
         if self._usage:

@@ -4,7 +4,7 @@ import json
 import logging
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 
@@ -16,14 +16,13 @@ from rich.table import Column
 from rich.text import Text
 
 from raflora.cli.run.terminal import progress
+from raflora.cli.run.terminal.evaluations import evaluations_table
 from raflora.cli.run.terminal.log_file import FILE_NAME, LogFile
 from raflora.cli.run.terminal.progress import Event, ProgressLine
-from raflora.cli.run.terminal.result import result_table
 from raflora.cli.support.formatting import plain, plain_lines
 from raflora.cli.support.output import stderr_console
 from raflora.worker.agent.display import displaying
 from raflora.worker.agent.messages import Task
-from raflora.worker.agent.personalization.gain import Gain
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer_protocol import ProgressMade
 
@@ -114,10 +113,10 @@ class WorkerScreen(logging.Handler):
             else:
                 self.handle(logging.makeLogRecord({"msg": event}))
 
-    def conclude(self, gain: Gain | None, sentences: tuple[str, ...]) -> None:
-        """Print the result's table, and these sentences below it."""
-        table = [*map(plain, result_table(gain, self._evaluations))]
-        self.say("\n".join(["", *table, *([""] if table else []), *([gain.sentence] if gain else []), *sentences]))
+    def conclude(self, table: Sequence[str], sentences: Sequence[str]) -> None:
+        """Print the table, or else the site's evaluations, and these sentences below it."""
+        table = table or evaluations_table(self._evaluations)
+        self.say("\n".join(["", *table, *([""] if table else []), *sentences]))
 
     def say(self, text: str, style: str = "") -> None:
         """Print text above the progress line."""
