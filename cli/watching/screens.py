@@ -19,8 +19,9 @@ from raflora.cli.support.formatting import NOTHING, counted, decimals, human_sec
 from raflora.cli.support.output import open_table
 from raflora.cli.watching.advice import count_unreported_gains
 from raflora.cli.watching.evaluation_screen import best_line, eval_loss, evaluation_lines, headline, headline_names
-from raflora.cli.watching.gains import gain_of, gains_line
-from raflora.cli.watching.summary import answers_in, shown_forecast, shown_reports
+from raflora.cli.watching.gain_chart import gain_chart
+from raflora.cli.watching.gains import chart_screen, gain_of, gains_line
+from raflora.cli.watching.summary import QUALITY, answers_in, shown_forecast, shown_reports
 from raflora.cli.watching.training_screen import training_lines, verdict_line
 from raflora.common.text.formatting import human_bytes
 from raflora.v1 import status_pb2
@@ -65,7 +66,7 @@ def status_screen(
         parts += [round_line(last, status.num_rounds), *evaluation_lines(last, is_one_model=status.whole_adapter)]
     if status.HasField("best"):
         parts.append(best_line(status))
-    if status.HasField("gains"):
+    if status.HasField("gains") and not status.HasField("summary"):
         parts.append(gains_line(status.gains, count_unreported_gains(status)))
     parts += [*training_lines(status), Text(), traffic_line(status)]
     return Group(*parts, *_closing_lines(status))
@@ -94,9 +95,11 @@ def summary_table(status: status_pb2.FederationStatus, *, is_brief: bool = False
         table.add_row(question, Text(plain(answer.headline), "bold yellow" if answer.needs_attention else "bold"))
         if answer.command:
             table.add_row("", Text(plain(answer.command), "cyan"))
-        if not is_brief or answer.needs_attention or answer == status.summary.quality:
+        if not is_brief or answer.needs_attention or question == QUALITY:
             for sentence in answer.details:
                 table.add_row("", Text(plain(sentence)))
+        if question == QUALITY and status.HasField("gains"):
+            table.add_row("", chart_screen(gain_chart(status)))
         if shows_more:
             for sentence in answer.more:
                 table.add_row("", Text(plain(sentence)))
@@ -109,7 +112,8 @@ def federation_header(status: status_pb2.FederationStatus) -> Text:
     """Render two lines: the federation's description and its current state."""
     about = [plain(status.federation), plain(status.task), plain(status.base_model), plain(status.method)]
     if status.global_rank:
-        about.append(f"global rank {status.global_rank}")
+        held = f", trained at rank {status.held_rank.rank}" if status.HasField("held_rank") else ""
+        about.append(f"global rank {status.global_rank}{held}")
     header = Text(" · ".join(word for word in about if word), style="bold")
     header.append("\n")
     header.append(state_line(status))
@@ -362,7 +366,7 @@ def _client_cells(client: status_pb2.ClientSummary) -> Mapping[str, str | Text]:
     """Return the cells of one client's row, by column heading."""
     return {
         "client": plain(client.client_id),
-        ">rank": str(client.lora_rank),
+        ">rank": str(client.trained_rank or client.lora_rank),
         ">max rank": str(client.max_rank),
         "membership": _membership(client),
         ">examples": str(client.num_examples),
@@ -372,7 +376,7 @@ def _client_cells(client: status_pb2.ClientSummary) -> Mapping[str, str | Text]:
         ">memory": human_bytes(client.memory_bytes) if client.memory_bytes else NOTHING,
         ">slice": human_bytes(client.slice_bytes),
         ">last seen": human_seconds(client.silent_seconds),
-        "granted by": _granted_by(client.rank_reason),
+        "granted by": "secure sum" if client.trained_rank else _granted_by(client.rank_reason),
         "rank reason": plain(client.rank_reason) or NOTHING,
         "DP claim": f"epsilon {client.claimed_epsilon:g}" if client.claimed_epsilon else NOTHING,
         ">gain": gain_of(client),

@@ -12,6 +12,7 @@ from typing import Any
 from raflora.cli.reports.metrics_text import baseline_verdict, gains_words, mean_scope, text_of
 from raflora.cli.support.formatting import named
 from raflora.cli.watching.advice import advice_for, count_unreported_gains, describe_change
+from raflora.cli.watching.gain_chart import gain_chart
 from raflora.cli.watching.summary import answers_in, has_finished, shown_forecast, shown_reports, shows_verdict
 from raflora.cli.web.curves import curve_point
 from raflora.cli.web.numbers import json_number
@@ -41,6 +42,7 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
         "task": status.task,
         "method": status.method,
         "global_rank": status.global_rank,
+        "held_rank": _held_rank(status.held_rank),
         "whole_adapter": status.whole_adapter,
         "manifest_digest": status.manifest_digest,
         "adapter_digest": status.adapter_digest,
@@ -165,6 +167,10 @@ def _score(score: pb.MainScore) -> dict[str, Any]:
     }
 
 
+def _held_rank(held: pb.HeldRank) -> dict[str, Any] | None:
+    return {"rank": held.rank, "sentence": held.sentence} if held.rank else None
+
+
 def _discarded_spans(status: pb.FederationStatus) -> list[tuple[int, int]]:
     """Return the first and last round of each span whose updates are not in the global adapter."""
     targets = {change.after_round: change.to_round for change in status.changes if change.HasField("to_round")}
@@ -221,6 +227,7 @@ def _gains(status: pb.FederationStatus) -> dict[str, Any] | None:
         "mean": json_number(gains.mean),
         "scope": mean_scope(gains),
         "words": "".join(gains_words(gains, count_unreported_gains(status))),
+        "chart": asdict(gain_chart(status)),
     }
 
 

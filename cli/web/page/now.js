@@ -4,7 +4,7 @@ import { choicesFor, energyChart, scoreCharts } from "./curves.js";
 import { el, said } from "./dom.js";
 import { dataHint, resultCards } from "./reports.js";
 import { summaryCards } from "./summary.js";
-import { bytes, capital, count, counted, decimals, metric, seconds } from "./words.js";
+import { bytes, capital, count, counted, decimals, methodAndRank, metric, seconds } from "./words.js";
 
 export function nowView(state) {
   const { glance, trouble } = state;
@@ -46,7 +46,7 @@ function verdict(glance, isOld) {
       kind !== "done" && ["Sites connected", `${count(glance.connected)} of ${count(glance.known)}`],
       kind !== "done" && glance.learning_rate > 0 && ["Learning rate", String(Number(glance.learning_rate.toPrecision(3)))],
       glance.best && !hasSummary && [`Best so far: round ${glance.best.round}`, `${metric(glance.best.metric, glance.best.value)} ${glance.best.metric.replaceAll("_", " ")}${glance.best.examples ? ` on ${counted(glance.best.examples, "example")}` : ""}`],
-      glance.gains && ["Gain over local-only training", glance.gains.words],
+      glance.gains && !hasSummary && ["Gain over local-only training", glance.gains.words],
     ]),
   );
 }
@@ -130,7 +130,7 @@ function about(glance) {
     facts([
       ["Base model", el("bdi", {}, glance.base_model)],
       ["Task", glance.task.replaceAll("-", " ")],
-      ["Method", `${glance.method}, global rank ${glance.global_rank}`],
+      ["Method", methodAndRank(glance)],
       glance.warm_start && ["Warm start", capital(glance.warm_start)],
       glance.head && ["Head", el("bdi", {}, capital(glance.head))],
       glance.bases && ["Bases", el("bdi", {}, capital(glance.bases))],
