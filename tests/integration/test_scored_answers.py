@@ -169,3 +169,11 @@ async def test_answer_scores_leave_the_sites_only_in_a_sum(run, flag):
         assert compute_epsilon([each.cost for each in tests], tests[0].delta) <= 8
         (variance,) = stored(config).scorings[0].sums["answer_scores/variance"]
         assert variance == pytest.approx(3 * 10 * tests[-1].noise ** 2, rel=0.05)
+
+
+async def test_a_site_with_too_few_test_records_is_not_asked_for_answer_scores(run):
+    config = await founded(run, (), "rounds.num_rounds=1", "rounds.evaluate_every=0", *ALONE)
+    async with serving(config):
+        await work(await joined(run, "a", "policy.min_class_records=61", "compared_prompts=0"))
+    state = stored(config)
+    assert (state.has_finished, state.scorings) == (True, ())

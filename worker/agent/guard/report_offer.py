@@ -90,6 +90,14 @@ def scores_answers(offer: ReportOffer, used: Preprocessing | None) -> bool:
     return ANSWER_SUMS.name in offer.sent and used is not None and used.prompt_format != PLAIN_TEXT
 
 
+def has_enough_to_score(policy: SitePolicy, num_test_examples: int) -> bool:
+    """Return whether exact answer scores of so many records may leave the site. If not, log that."""
+    fewest = max(policy.min_class_records, policy.min_cell_size, policy.min_examples)
+    if num_test_examples < fewest:
+        log.info("too few test records to send answer scores", test_records=num_test_examples, fewest=fewest)
+    return num_test_examples >= fewest
+
+
 def reason_to_withhold(config: WorkerConfig) -> str:
     """Return why these settings rule out head statistics, or an empty string."""
     return "" if (status := _status(config, HEAD_STATISTICS)) is CountsStatus.SENT else explain_status(status)
