@@ -2,7 +2,7 @@
 
 Three sites of ranks 4, 8 and 16 train SmolLM2-135M-Instruct at the global rank 16, and the first makes its local pass.
 
-  quickstart    the README's chats and its one pass
+  quickstart    the README's chats, passes and learning rate
   medquad       800 questions of three websites, in three passes
 
 An arm is `base`, or `default` with any words of data_sizes.py, such as `training.replay=false` or `secure`.
@@ -52,9 +52,12 @@ from raflora.worker.trainer.tasks.task import tokenizer_in
 from raflora.worker.trainer_protocol import ModelOrder
 
 _RANKS = (4, 8, 16)
-_PASSES = {"quickstart": 1, "medquad": 3}
+_SETTINGS = {
+    "quickstart": ("rounds.passes=2", "rounds.max_passes=2", "training.learning_rate=3e-3"),
+    "medquad": ("rounds.passes=3", "rounds.max_passes=3"),
+}
 _CHATS = Path(__file__).resolve().parent.parent / "examples/tutorial"
-_TRAINING_CHATS = 32  # of each bank's 36
+_TRAINING_CHATS = 15  # of each bank's 17
 _WEBSITES = {"GHR": 200, "GARD": 300, "NINDS": 300}
 _TEST_RECORDS = 80
 _MATH_PROBLEMS = 16
@@ -66,7 +69,7 @@ _Chats = list[dict[str, Any]]
 @dataclass(frozen=True)
 class _Study:
     bed: Testbed
-    passes: int
+    settings: Sequence[str]
     math: Indices  # of GSM8K's test problems
     built_in: RetentionCheck
     unseen: RetentionCheck
@@ -76,7 +79,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run the arms, and print all results of the file."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path, help="the folder that holds the data sets")
-    parser.add_argument("--source", choices=_PASSES, default="quickstart")
+    parser.add_argument("--source", choices=_SETTINGS, default="quickstart")
     parser.add_argument("--arms", nargs="*", default=["base", "default training.replay=false", "default"])
     parser.add_argument("--results", type=Path, default=Path("runs/forgetting.jsonl"))
     given = parser.parse_args(arguments)
@@ -98,8 +101,7 @@ def _run(study: _Study, arm: str) -> dict[str, Any]:
     bed = study.bed
     if arm == "base":
         return {"models": {"base": _figures(study, untrained(bed.work.spec, rank=1, global_rank=1))}}
-    words = [f"rounds.passes={study.passes}", f"rounds.max_passes={study.passes}", "rounds.adapt_to_size=false"]
-    words += arm.split()[1:]
+    words = [*study.settings, "rounds.adapt_to_size=false", *arm.split()[1:]]
     manifest = manifest_of(bed, "recipe-5", words, max(_RANKS))
     started = time.process_time()
     for client in bed.sites if manifest.training.replay else ():
@@ -154,7 +156,7 @@ def _load(data: Path, source: str) -> _Study:
     chat = general_chat(model, tokenizer_in(model.folder))
     assert chat is not None
     bed = Testbed(TorchWork(model, Examples(examples, (), preparation.collator)), clients, ())
-    return _Study(bed, _PASSES[source], ranges[-1], RetentionCheck(model, chat), RetentionCheck(model, chat, UNSEEN))
+    return _Study(bed, _SETTINGS[source], ranges[-1], RetentionCheck(model, chat), RetentionCheck(model, chat, UNSEEN))
 
 
 def _banks() -> dict[str, tuple[_Chats, _Chats]]:

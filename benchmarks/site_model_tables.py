@@ -12,7 +12,6 @@ from benchmarks.common.report import print_table
 CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 ALONE = "Each site alone"
 BASE = "Base model"
-EARLIER = "release-0.8"  # the default of that release, which stands in where today's has not been run
 OWN = "raFLoRA, each site's model"
 
 Row = Mapping[str, Any]
@@ -40,7 +39,7 @@ class Setting:
     @property
     def models(self) -> dict[str, Sites]:
         """The compared models by title. Those that were not run are empty."""
-        own = (self.default or self.arms.get(EARLIER, {})).get("sites", {})
+        own = self.default.get("sites", {})
         return {
             BASE: self.best("base"),
             ALONE: self.alone,

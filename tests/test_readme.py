@@ -3,16 +3,36 @@
 import csv
 import json
 import re
+import tomllib
 from pathlib import Path
 from statistics import fmean
 
-from benchmarks.headline_picture import largest_run, published, right_answers
-from benchmarks.site_model_tables import ALONE, CHAT_MODEL, EARLIER, OWN, mean
+import pytest
+
+from benchmarks.headline_picture import bars, published
+from benchmarks.site_model_tables import ALONE, BASE, OWN, mean
+from raflora.cli.main import main
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = "docs/explanation/results.md"
 BENCHMARKS = "benchmarks/README.md"
-SMALL = ("real.csv", "language.csv", "vision.csv")
+SMALL = ("real.csv", "vision.csv")
+POOLED = "Pooled training"
+FEDAVG = ("FedAvg", "FedAvg, then our local fine-tuning")
+# The rows `default` of site-models.jsonl have these settings. If `init` changes, rename those rows and run them again.
+MEASURED_DEFAULT = {
+    "adapter": {"download": "whole", "remainder": "fine", "core": True, "wire_dtype": "bfloat16", "transfer": "changes"},
+    "aggregation": {"shrinkage": "sqrt-share", "step_weights": "balanced", "momentum": "auto", "max_change": 4.0},
+    "training": {
+        "learning_rate": 1e-3,
+        "local_epochs": 1,
+        "batch_size": 8,
+        "optimizer": "muon",
+        "epoch_parts": 3,
+        "replay": True,
+    },
+}
+MEASURED_ROUNDS = {"passes": 3, "max_passes": 6, "min_records": 256, "skip_small_sites": True, "adapt_to_size": True}
 
 
 def measured(name):
@@ -21,24 +41,9 @@ def measured(name):
 
 
 def table_rows(page, first_heading):
-    table = re.search(rf"(?m)^\| {first_heading} .*\n(\|.*\n)+", (ROOT / page).read_text(encoding="utf-8"))[0]
+    table = re.search(rf"(?m)^\| {first_heading} \|.*\n(\|.*\n)+", (ROOT / page).read_text(encoding="utf-8"))[0]
     _, _, *rows = ([cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines())
     return rows
-
-
-def losses_by_setting():
-    """Return the test loss of each kind of arm. A baseline has the learning rate with the lowest validation loss."""
-    rows = map(json.loads, (ROOT / "docs/results/data-sizes.jsonl").read_text(encoding="utf-8").splitlines())
-    found = {}
-    for row in sorted(rows, key=lambda row: row["validation"]):
-        kind = row["arm"] if row["arm"].startswith("recipe") else row["arm"].split()[0]
-        setting = row["records"], row["model"], row["source"], tuple(row["ranks"])
-        found.setdefault(setting, {}).setdefault(kind, row["test"])
-    pooled = {setting[:-1]: losses["pooled"] for setting, losses in found.items() if "pooled" in losses}
-    for setting, losses in found.items():
-        if setting[:-1] in pooled:  # it does not depend on the sites' ranks
-            losses.setdefault("pooled", pooled[setting[:-1]])
-    return found
 
 
 def figure_of(row):
@@ -47,31 +52,65 @@ def figure_of(row):
     return f"{100 * float(row['score']):.1f}" if row["score"] else f"{float(row['loss']):.2f}"
 
 
-def test_the_table_of_small_federations_has_every_experiment_with_a_pooled_reference():
-    rows = {(row["experiment"], row["arm"].removesuffix("-rank-128")): row for name in SMALL for row in measured(name)}
-
-    def cells(name):
-        pooled, default, secure = (rows.get((name, arm)) for arm in ("pooled", "default", "secure"))
-        recipe_4 = "same"
-        if name.startswith("language-"):  # their arms `default` and `secure` have recipe 4
-            default, secure, recipe_4 = rows.get((name, "sized"), rows[name, "recipe-5"]), None, figure_of(default)
-        key = "score" if default["score"] else "loss"
-        return [*map(figure_of, (pooled, default, secure)), f"{float(default[key]) / float(pooled[key]):.2f}", recipe_4]
-
-    assert [row[1:] for row in table_rows(RESULTS, "Model, sites and metric")] == [
-        cells(name) for name, arm in rows if arm == "default" and (name, "pooled") in rows
-    ]
+def test_the_default_of_the_results_is_what_init_writes(tmp_path):
+    sizes = {"hidden_size": 256, "num_hidden_layers": 1, "num_attention_heads": 4, "intermediate_size": 256}
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": "llama", **sizes}))
+    assert main(["init", str(tmp_path / "fed"), "--model", str(tmp_path), "--task", "causal-lm"]) == 0
+    written = tomllib.loads((tmp_path / "fed/federation.toml").read_text())
+    del written["adapter"]["global_rank"], written["adapter"]["target_modules"]
+    assert {name: written[name] for name in MEASURED_DEFAULT} == MEASURED_DEFAULT
+    assert MEASURED_ROUNDS.items() <= written["rounds"].items()
 
 
-def test_the_table_of_what_a_site_gets_has_the_figures_of_its_file():
+def with_default():
+    return {key: setting for key, setting in reversed(published().items()) if setting.default}
+
+
+def gain_rows():
     def cell(sites, figure):
         return f"{100 * mean(sites, figure):.1f}" if figure == "right" else f"{mean(sites, figure):.3f}"
 
-    assert [row[1:] for row in table_rows(RESULTS, "Task and metric")] == [
-        [cell(sites, figure) if sites else "-" for sites in setting.models.values()]
-        for (_, source, _), setting in reversed(published().items())
-        if setting.models[OWN]
+    columns = BASE, ALONE, FEDAVG[1], "raFLoRA before local fine-tuning", OWN, POOLED
+    return [
+        [cell(sites, figure) if (sites := setting.models[title]) else "not run" for title in columns]
+        for (_, source, _), setting in with_default().items()
         for figure in (("test", "others") if source == "e2e" else ("right", "test", "others"))
+    ]
+
+
+def ratios_to_alone(setting):
+    return [setting.default["sites"][name]["test"] / alone["test"] for name, alone in setting.alone.items()]
+
+
+def worth_rows():
+    return [
+        [f"{sum(each > 1.01 for each in ratios)} of {len(ratios)}"]
+        + [f"{each:.2f}" for each in (max(ratios), ratios[0], ratios[-1])]
+        for ratios in map(ratios_to_alone, with_default().values())
+    ]
+
+
+def privacy_rows():
+    secure = [
+        [f"{mean(row['sites'], figure):.3f}" for row in (setting.default, setting.arms["default secure"])]
+        for setting in with_default().values()
+        if "default secure" in setting.arms
+        for figure in ("test", "others")
+    ]
+    rows = {(row["experiment"], row["arm"]): row for row in measured("epsilon.csv")}
+    return secure + [
+        [figure_of(rows[name, "default"]), figure_of(row)]
+        for (name, arm), row in rows.items()
+        if arm in ("own-8", "shared-8") and (name, "default") in rows
+    ]
+
+
+def small_rows():
+    rows = {(row["experiment"], row["arm"].removesuffix("-rank-128")): row for name in SMALL for row in measured(name)}
+    return [
+        [figure_of(rows.get((name, each))) for each in ("pooled", "default", "secure")]
+        for name, arm in rows
+        if arm == "default" and (name, "pooled") in rows
     ]
 
 
@@ -113,86 +152,55 @@ def forgetting_rows():
         kept = (f"{sum(figures[name]['kept'])} of {sum(figures[name]['base'])}" for name in ("built_in", "unseen"))
         return [*kept, *(f"{figures[name]:.3f}" for name in ("gsm8k", "own", "others"))]
 
-    return [cells(figures) for row in rows_in("forgetting.jsonl") for figures in row["models"].values()]
+    rows = rows_in("forgetting.jsonl")
+    return [cells(figures) for row in rows for name, figures in row["models"].items() if name != "global"]
 
 
-def test_the_tables_of_rules_local_passes_and_forgetting_have_the_figures_of_their_files():
-    assert table_rows(BENCHMARKS, "Changed setting") == rule_rows()
-    assert table_rows(BENCHMARKS, "Candidate") == local_pass_rows()
-    assert [row[1:] for row in table_rows(RESULTS, "Data and model")] == forgetting_rows()
-
-
-def test_the_table_of_modes_has_the_figures_of_its_file():
-    def cells(setting, row):
-        ratios = [row["sites"][name]["test"] / alone["test"] for name, alone in setting.alone.items()]
-        over_pooled = mean(row["sites"], "test") / mean(setting.best("pooled"), "test")
-        above = f"{sum(ratio > 1.01 for ratio in ratios)} of {len(ratios)}"
-        return [str(row["rounds"]), above, *(f"{each:.2f}" for each in (max(ratios), ratios[-1], over_pooled))]
-
-    found = table_rows(BENCHMARKS, "Pythia-14M's test loss")
-    assert [[re.findall(r"[\w,-]*\w", label.lower()), *rest] for label, *rest in found] == [
-        [[f"{records:,}", "of", source, *arm.split()[1:]], *cells(setting, row)]
-        for (model, source, records), setting in reversed(published().items())
-        for arm, row in sorted(setting.arms.items())
-        if model != CHAT_MODEL and arm.startswith(EARLIER) and "=" not in arm
-    ]
-
-
-def test_the_headline_has_the_figures_of_the_chart():
-    shares = right_answers()
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    gain = shares[OWN] - max(share for title, share in shares.items() if title.startswith(ALONE))
-    assert f"adds {gain:.0f} points" in readme
-    own, alone = (mean(largest_run().models[title], "test") for title in (OWN, ALONE))
-    assert f"loss by {100 * (1 - own / alone):.0f} %" in readme
-
-
-def test_the_table_of_data_sizes_has_every_setting_of_its_file():
-    kinds = "alone", "fedavg", "recipe-4", "recipe-5", "recipe-5 secure", "pooled"
-    assert sorted(row[1:] for row in table_rows(RESULTS, "Test loss")) == sorted(
-        [f"{losses[kind]:.3f}" if kind in losses else "-" for kind in kinds] for losses in losses_by_setting().values()
-    )
-
-
-def test_the_tables_of_private_federations_have_the_figures_of_their_csv_file():
-    rows = {(row["experiment"].removeprefix("epsilon-"), row["arm"]): row for row in measured("epsilon.csv")}
-    assert table_rows(BENCHMARKS, "Epsilon") == [
-        [epsilon, *(figure_of(rows["intents", f"{noise}-{epsilon}"]) for noise in ("own", "shared", "curator"))]
-        for epsilon in "31"
-    ]
-    assert sorted(row[1:] for row in table_rows(RESULTS, "Model, records and metric")) == sorted(
-        [arm.removesuffix("-8"), figure_of(rows[name, "default"]), figure_of(row)]
-        for (name, arm), row in rows.items()
-        if arm in ("own-8", "shared-8") and (name, "default") in rows
-    )
-
-
-def test_the_table_of_private_language_models_has_the_figures_of_its_file():
-    rows = [json.loads(line) for line in (ROOT / "docs/results/private-language.jsonl").read_text().splitlines()]
+def private_language_rows():
+    rows = rows_in("private-language.jsonl")
 
     def cell(records, arm):
         seeds = [row for row in rows if (row["records"], row["arm"].split(" seed=")[0]) == (records, arm)]
         return f"{fmean(row['test'] for row in seeds):.2f}"
 
-    proxies = (2000, " copies=10 sample=48"), (300, " sample=24"), (300, " copies=67 sample=24")
-    assert [row[2:] for row in table_rows(RESULTS, "Model, blocks and records")] == [
-        [cell(records, step + changes) for step in ("normalized", "orthogonal")]
-        for records, changes in ((300, ""), (2000, ""), (20000, ""), *proxies)
-    ]
+    return [[cell(records, arm) for arm in ("untrained", "normalized", "orthogonal")] for records in (300, 2000, 20000)]
 
 
-def test_the_gains_of_the_rules_are_those_of_their_file():
-    losses = {(row["experiment"], row["arm"]): float(row["loss"]) for row in measured("rules.csv")}
+def small_budget_rows():
+    rows = {row["arm"]: row for row in measured("epsilon.csv") if row["experiment"] == "epsilon-intents"}
+    return [[figure_of(rows[f"{noise}-{epsilon}"]) for noise in ("own", "shared", "curator")] for epsilon in "31"]
 
-    def rise(without):
-        percents = {
-            round(100 * (loss / losses[name, arm.replace(without, "default")] - 1))
-            for (name, arm), loss in losses.items()
-            if arm.startswith(without)
-        }
-        return " to ".join(map(str, sorted({min(percents), max(percents)})))
 
-    page = (ROOT / BENCHMARKS).read_text(encoding="utf-8")
-    assert f"is {rise('without-label-skew')} % higher without the label-skew rule" in page
-    assert f", {rise('without-step-weights')} % without step weights" in page
-    assert f"and {rise('without-momentum')} % without momentum" in page
+@pytest.mark.parametrize(
+    ("page", "heading", "expected"),
+    [
+        (RESULTS, "Task and metric", gain_rows),
+        (RESULTS, "Task", worth_rows),
+        (RESULTS, "Data and model", forgetting_rows),
+        (RESULTS, "Protection, task and metric", privacy_rows),
+        (BENCHMARKS, "Changed setting", lambda: [row[1:] for row in rule_rows()]),
+        (BENCHMARKS, "Candidate", lambda: [row[1:] for row in local_pass_rows()]),
+        (BENCHMARKS, "Model, sites and metric", small_rows),
+        (BENCHMARKS, "Epsilon", small_budget_rows),
+        (BENCHMARKS, "Records", private_language_rows),
+    ],
+)
+def test_a_table_has_the_figures_of_its_file(page, heading, expected):
+    assert [row[1:] for row in table_rows(page, heading)] == expected()
+
+
+def test_the_headline_has_the_figures_of_the_strongest_rival_in_the_chart():
+    readme = " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
+    right, own, others = map(bars, ("right", "test", "others"))
+    rivals = (ALONE, *FEDAVG)
+    assert f"{100 * (right[OWN] - max(map(right.get, rivals))):.0f} points more" in readme
+    assert f"{100 * (own[OWN] / min(map(own.get, rivals)) - 1):.0f} % higher loss" in readme
+    assert f"{100 * (1 - others[OWN] / min(map(others.get, rivals))):.0f} % lower loss" in readme
+
+
+def test_the_limits_have_the_worst_figures():
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    settings = with_default().values()
+    assert f"the worst ends {100 * (max(max(ratios_to_alone(each)) for each in settings) - 1):.0f} % above" in readme
+    over_pooled = max(mean(each.models[OWN], "others") / mean(each.models[POOLED], "others") for each in settings)
+    assert f"up to {over_pooled:.1f} times the loss of pooled training" in readme

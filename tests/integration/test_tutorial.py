@@ -78,15 +78,22 @@ def test_the_chat_tutorial_ends_with_a_served_model(tmp_path):
     served = json.loads(output.splitlines()[-1])["choices"][0]["message"]["content"]
     assert f"adapter> {served}\n" in output
     assert f"base> {served}\n" not in output
-    assert "Close Account" in (tmp_path / "runs/chat/bank-c/comparison.html").read_text()
+    assert "interbank rate" in (tmp_path / "runs/chat/bank-c/comparison.html").read_text()
 
 
-def test_the_quickstart_ends_with_a_chat_with_the_sites_own_model(tmp_path):
+def test_the_quickstart_gives_the_answers_that_it_shows_without_a_warning(tmp_path):
     section = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Quickstart")[2].partition("\n## ")[0]
     commands = blocks(section, "sh")[0].removeprefix(". .venv/bin/activate\n")
     afterwards = re.findall(r"`(kill [^`]+)`", section)
 
     output = run_in_bash(commands + "\n".join([*afterwards, "wait"]), tmp_path)
 
-    assert "Change PIN" in output.partition("using bank-a/home")[2]
-    assert "Paris" in output.partition("using bank-a/home")[2]
+    answers = re.findall(r"(?m)^adapter> (.*)", output.partition("using bank-a/home")[2])
+    shown = re.findall(r"(?m)^adapter> (.*)", blocks(section, "text")[0])
+    # Another CPU rounds differently, which can change the wording.
+    for fact, answer, expected in zip(("card settings", "interbank rate", "paris"), answers, shown, strict=True):
+        assert fact in answer.lower()
+        assert fact in expected.lower()
+    assert "interbank" not in (ROOT / "examples/tutorial/chats-a.jsonl").read_text()
+    assert "[warning" not in output
+    assert "--set" not in commands
