@@ -99,7 +99,7 @@ def _turns(folder: Path, trained: int, turns: int) -> tuple[list[float], list[fl
 def _seconds(model: AdaptedModel, examples: Sequence[Example], collator: Collator) -> float:
     """Return the CPU seconds, which do not depend on other load on the machine."""
     started = time.process_time()
-    train(model, examples, PLAN, collator=collator, memory_batch=None, report=lambda *_: None)
+    train(model, examples, PLAN, collator=collator, report=lambda *_: None)
     return time.process_time() - started
 
 

@@ -53,7 +53,7 @@ from raflora.worker.trainer.model.core_with_slice import collect_moments, collec
 from raflora.worker.trainer.model.task_files import read_drift, read_remainder, read_slice
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer.tasks.registry import task_named
-from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import Privacy, RemainderFile, Train
 
 RANK = 4
@@ -218,7 +218,7 @@ def _train(model: AdaptedModel, request: Train, variant: Variant, given: argpars
     def report(step: int, *_: Any) -> None:
         calls.setdefault(step, meter.calls)
 
-    how: dict[str, Any] = {"collator": collator, "memory_batch": given.batch, "report": report}
+    how: dict[str, Any] = {"collator": collator, "report": report, "options": TrainingOptions(given.batch)}
     with meter:
         meter.count(model.live.parameters())
         own, remainder, drift = (read(request, model.spec) for read in (read_slice, read_remainder, read_drift))

@@ -97,7 +97,7 @@ def _start(config: WorkerConfig) -> None:
     records.note(Use.TRAINED, 1)
     plan = TrainingPlan(1e-4, 0, 1.0, 2, 0.0, 1.0, 0, 0, epoch_parts=3)
     with suppress(Stopped):
-        train(model, data.train, plan, collator=preparation.collator, memory_batch=None, report=stop)
+        train(model, data.train, plan, collator=preparation.collator, report=stop)
 
 
 def _trl(config: WorkerConfig) -> None:

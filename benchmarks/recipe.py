@@ -89,7 +89,7 @@ def step_ratio(width: int, turns: int) -> Median:
 
     def round_of(plan: TrainingPlan) -> None:
         write_adapter(model, own, scaling=1.0, remainder=rest, has_extra_core=True)
-        train(model, examples, plan, collator=collator, memory_batch=None, report=lambda *_: None)
+        train(model, examples, plan, collator=collator, report=lambda *_: None)
 
     plans = {"adamw": PLAN, "muon": replace(PLAN, muon_step=0.01)}
     taken = take_turns({name: timed(partial(round_of, plan)) for name, plan in plans.items()}, turns)

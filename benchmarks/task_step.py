@@ -88,7 +88,7 @@ def measured(task: str, given: argparse.Namespace) -> list[str]:
 
 def _worker_steps(bench: DryRunSetup, plan: TrainingPlan, tick: Tick) -> None:
     examples = [bench.example] * (plan.local_steps * plan.batch_size)
-    train(bench.model, examples, plan, collator=bench.collator, memory_batch=None, report=lambda *_: tick())
+    train(bench.model, examples, plan, collator=bench.collator, report=lambda *_: tick())
 
 
 def _bare_steps(bench: DryRunSetup, plan: TrainingPlan, tick: Tick) -> None:

@@ -95,7 +95,7 @@ def _worker(folder: Path, chats: Path, *, global_rank: int, by_length: bool) -> 
     collect_moments(model.remainder)
     plan = TrainingPlan(1e-4, 0, 1.0, BATCH, 0.0, 1.0, 0, 0, muon_step=0.01, uses_moments=True)
     began = time.process_time()
-    train(model, examples, plan, collator=preparation.collator, memory_batch=None, report=lambda *_: None)
+    train(model, examples, plan, collator=preparation.collator, report=lambda *_: None)
     seconds = time.process_time() - began
     return Pass(sum(label >= 0 for example in examples for label in example["labels"]), seconds)
 

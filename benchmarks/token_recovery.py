@@ -149,7 +149,7 @@ def records_in(file: Path) -> tuple[list[Example], list[Example]]:
 def sent_by(model: AdaptedModel, records: Sequence[Example]) -> Sent:
     """Compute the sketch and round 1 of a site that is alone in its federation."""
     collator = model.task.prepare(model.folder, model.base, model.labels, DataConfig()).collator
-    options: dict[str, Any] = {"collator": collator, "memory_batch": None, "report": lambda *_: None}
+    options: dict[str, Any] = {"collator": collator, "report": lambda *_: None}
     withholds_nothing = partial(patch.object, model, "is_token_layer", lambda _: False)
     write_adapter(model, initial_adapter(model.spec, RANK, 0), scaling=1.0)
     with withholds_nothing():

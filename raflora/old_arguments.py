@@ -6,16 +6,30 @@ A function in the table is wrapped when its module is imported, so that its own 
 
 from collections.abc import Callable, Mapping
 from copy import copy
-from dataclasses import is_dataclass
+from dataclasses import dataclass, is_dataclass, replace
 from functools import partial, wraps
 from inspect import iscoroutinefunction
 from operator import attrgetter
 from types import ModuleType
 from typing import Any, TypeAlias
 
+
+@dataclass(frozen=True)
+class _TrainingOption:
+    """An argument that is now this field of the argument `options`."""
+
+    field: str
+
+    def added_to(self, options: Any, value: object) -> Any:
+        from raflora.worker.trainer.training import TrainingOptions  # noqa: PLC0415 - that module is in the table
+
+        values: dict[str, Any] = {self.field: value}
+        return replace(options or TrainingOptions(), **values)
+
+
 Keywords: TypeAlias = dict[str, Any]
 # The current keyword; None if the argument has no effect now; or a function from the old value to current keywords.
-Replacement: TypeAlias = str | Callable[[Any], Keywords] | None
+Replacement: TypeAlias = str | Callable[[Any], Keywords] | _TrainingOption | None
 
 
 def _update_options(masked: bool) -> Keywords:
@@ -47,6 +61,13 @@ _MEANS: Mapping[str, Replacement] = {"means": "context"}
 _INPUTS: Mapping[str, Replacement] = {"question": "inputs"}
 _SPACE: Mapping[str, Replacement] = {"question": "space"}
 _TLS: Mapping[str, Replacement] = {"papers": "tls_credentials"}
+_BATCHING: Mapping[str, Replacement] = {name: _TrainingOption(name) for name in ("memory_batch", "group")}
+_TRAINING: Mapping[str, Replacement] = {
+    **_BATCHING,
+    **{name: _TrainingOption(name) for name in ("blocks", "decays", "pruning", "replay", "momentum", "class_counts")},
+    **{name: _TrainingOption(name) for name in ("stop", "checkpoints")},
+    "last": _TrainingOption("cache"),
+}
 
 # Current module, without `raflora.`: {function, class or method: {old keyword: replacement}}.
 ARGUMENTS: Mapping[str, Mapping[str, Mapping[str, Replacement]]] = {
@@ -57,7 +78,7 @@ ARGUMENTS: Mapping[str, Mapping[str, Mapping[str, Replacement]]] = {
     "cli.planning.cost": {"aggregation_seconds": _INPUTS, "plan_federation": _INPUTS},
     "cli.planning.dp_forecast": {"forecast_private": _INPUTS},
     "cli.planning.footprint": {"StepSetting": _CORE_RANK},
-    "cli.planning.probe": {"ProbeContext": _HANDSHAKE, "run_measurements": _SPACE},
+    "cli.planning.probe": {"ProbeContext": _HANDSHAKE, "run_measurements": {**_SPACE, "bench": "context"}},
     "cli.planning.probe_screen": {"ProbeReport": _SPACE},
     "cli.planning.tables": {"PlanAssumptions": _INPUTS},
     "cli.results.card": {"card_of": {"edition": "details"}},
@@ -130,7 +151,10 @@ ARGUMENTS: Mapping[str, Mapping[str, Mapping[str, Replacement]]] = {
     "worker.agent.tasks.runner": {"TaskRunner": _MEANS},
     "worker.agent.transport.downloads": {"SliceCache": _RETRIER},
     "worker.agent.transport.uploads": {"send": _RETRIER, "submit": _RETRIER},
-    "worker.trainer.dry_run": {"put_adapter": _HAS_CORE},
+    "worker.trainer.dp.training": {"train_with_dp_sgd": _BATCHING},
+    "worker.trainer.dry_run": {"put_adapter": _HAS_CORE, "measure": {"bench": "setup"}},
+    "worker.trainer.slice_training": {"train_slice": _BATCHING},
+    "worker.trainer.training": {"train": _TRAINING},
     "worker.trainer.model.adapter": {"write_adapter": _HAS_CORE, "read_update": _CORE_RANK},
     "worker.data.columns.detection": {"DetectedColumns": {"learnt": "target"}},
     "worker.data.records.conversations": {"RenderedConversation": {"learnt": "target_spans"}},
@@ -223,6 +247,9 @@ def _current_keywords(keywords: Keywords, replacements: Mapping[str, Replacement
     current = {name: value for name, value in keywords.items() if name not in replacements}
     for old in replacements.keys() & keywords.keys():
         new = replacements[old]
+        if isinstance(new, _TrainingOption):
+            current["options"] = new.added_to(current.get("options"), keywords[old])
+            continue
         translated = {} if new is None else {new: keywords[old]} if isinstance(new, str) else new(keywords[old])
         if not old_wins and (twice := translated.keys() & current.keys()):
             raise TypeError(f"got both {old!r} and {min(twice)!r}, which replaces it")

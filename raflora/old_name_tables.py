@@ -1000,7 +1000,7 @@ RENAMED = {
         "MAX_SLOPE": "raflora.old_constants.MAX_SLOPE",
         "MIN_SLOPE": "raflora.old_constants.MIN_SLOPE",
         "MOMENTUM": "raflora.old_constants.MOMENTUM",
-        "muon_for_cores": "raflora.worker.trainer.optim.step.muon_for_cores",
+        "muon_for_cores": "raflora.worker.trainer.optim.core_muon.muon_for_cores",
     },
     "worker.trainer.out_of_memory": {"loaded": "load_within_memory"},
     "worker.trainer.progress": {"Say": "SendAnswer"},

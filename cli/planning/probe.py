@@ -198,13 +198,13 @@ class ProbeContext:
     trainer: TrainerProcess
 
 
-async def run_measurements(bench: ProbeContext, space: SearchSpace, screen: ProbeScreen) -> SearchResult:
+async def run_measurements(context: ProbeContext, space: SearchSpace, screen: ProbeScreen) -> SearchResult:
     """Run the measurements in trainer processes, so that running out of memory does not stop the probe itself.
 
     Raises TaskFailed if nothing can be measured, or BaseModelMismatch, PolicyRefused or ConfigError.
     """
-    settings = bench.settings
-    model = bench.handshake.model
+    settings = context.settings
+    model = context.handshake.model
     model_request = ModelOrder(
         task=model.task,
         labels=model.labels,
@@ -212,8 +212,8 @@ async def run_measurements(bench: ProbeContext, space: SearchSpace, screen: Prob
         modules_to_save=model.modules_to_save,
         lora_rank=space.levels[0],
         seed=model.seed,
-        trains_core=bench.handshake.trains_core,
-        extra_core_rank=bench.handshake.extra_core_rank,
+        trains_core=context.handshake.trains_core,
+        extra_core_rank=context.handshake.extra_core_rank,
     )
 
     async def measure(attempt: Attempt) -> DryRunDone:
@@ -224,14 +224,14 @@ async def run_measurements(bench: ProbeContext, space: SearchSpace, screen: Prob
             model_request,
             attempt.lora_rank,
             attempt.micro_batch,
-            bench.steps,
-            bench.handshake.lora_dropout,
-            frozen_ranks=model.global_rank - attempt.lora_rank if bench.handshake.gives_whole_adapter else 0,
-            uses_adapter_muon=bench.handshake.uses_adapter_muon,
+            context.steps,
+            context.handshake.lora_dropout,
+            frozen_ranks=model.global_rank - attempt.lora_rank if context.handshake.gives_whole_adapter else 0,
+            uses_adapter_muon=context.handshake.uses_adapter_muon,
         )
         screen.begun(attempt)
         try:
-            done = await bench.trainer.dry_run(request, screen.moved)
+            done = await context.trainer.dry_run(request, screen.moved)
         except TaskFailed as error:
             screen.failed(attempt, str(error))
             raise CannotMeasure(error.word, str(error)) from None
@@ -239,7 +239,7 @@ async def run_measurements(bench: ProbeContext, space: SearchSpace, screen: Prob
             screen.failed(attempt, str(error))
             raise CannotMeasure(error.reason, str(error)) from None
         screen.measured(attempt, done)
-        _check_base_model(settings, bench.handshake, done.base_model_digest)
+        _check_base_model(settings, context.handshake, done.base_model_digest)
         return done
 
     try:
@@ -247,7 +247,7 @@ async def run_measurements(bench: ProbeContext, space: SearchSpace, screen: Prob
     except CannotMeasure as error:
         raise TaskFailed(error.word, str(error)) from None
     finally:
-        await bench.trainer.stop()
+        await context.trainer.stop()
 
 
 def _check_base_model(settings: WorkerConfig, handshake: HandshakeResult, digest: str) -> None:

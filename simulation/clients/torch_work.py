@@ -50,7 +50,15 @@ from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.tasks.record_scores import linearized
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.time_limit import StopInTime
-from raflora.worker.trainer.training import Diverged, Pruning, TrainerCache, WorkOutcome, evaluate, train
+from raflora.worker.trainer.training import (
+    Diverged,
+    Pruning,
+    TrainerCache,
+    TrainingOptions,
+    WorkOutcome,
+    evaluate,
+    train,
+)
 
 
 @dataclass(frozen=True)
@@ -105,9 +113,9 @@ class TorchWork:
                 checkpoints[step] = read_update(self._model, extra_core_rank=task.extra_core_rank)
 
         replay = self.conversations_of(task.client) if task.plan.uses_replay and task.privacy is None else None
-        training = _training_of(task, self._last, kept, replay)
+        options = _options_of(task, self._last, kept, replay)
         try:
-            update, outcome = train_slice(self._model, own, training, memory_batch=None, report=keep)
+            update, outcome = train_slice(self._model, own, _training_of(task), report=keep, options=options)
         except Diverged as error:
             raise WorkDiverged(str(error)) from error
         train_loss = outcome.metrics["train_loss"]
@@ -282,21 +290,23 @@ def _freeze_gc() -> None:
     gc.freeze()
 
 
-def _training_of(
-    task: LocalTask, last: TrainerCache, kept: KeptMomentum, replay: Conversations | None
-) -> Callable[..., WorkOutcome]:
+def _options_of(
+    task: LocalTask, cache: TrainerCache, kept: KeptMomentum, replay: Conversations | None
+) -> TrainingOptions:
+    return TrainingOptions(
+        blocks=task.blocks,
+        decays=task.decays,
+        pruning=_pruning_of(task),
+        replay=replay,
+        momentum=kept,
+        stop=StopInTime(TimeLimit(0.0, min_steps=task.stops_after)) if task.stops_after else None,
+        cache=cache,
+    )
+
+
+def _training_of(task: LocalTask) -> Callable[..., WorkOutcome]:
     if task.privacy is None:
-        stop = StopInTime(TimeLimit(0.0, min_steps=task.stops_after)) if task.stops_after else None
-        return partial(
-            train,
-            pruning=_pruning_of(task),
-            decays=task.decays,
-            last=last,
-            stop=stop,
-            blocks=task.blocks,
-            momentum=kept,
-            replay=replay,
-        )
+        return train
     # The noise is seeded so that a run is reproducible. A real site's noise never is.
     return partial(train_with_dp_sgd, privacy=task.privacy, random_bytes=np.random.default_rng(task.plan.seed).bytes)
 

@@ -57,7 +57,7 @@ def test_a_wrong_gradient_fails_its_case(models: Path, monkeypatch: pytest.Monke
         ("recipe 5 in float32", "optim.adapter_muon.orthogonalized", lambda each, _: orthogonalized(each, 2)),
         ("recipe 5 in bfloat16", "optim.weight_scale.exp", lambda _: 1.0),
         ("whitening", "training.moment_sums", lambda _: {}),
-        ("drift correction", "optim.step.core_drifts", lambda _: []),
+        ("drift correction", "optim.drift_correction.core_drifts", lambda _: []),
         ("drift correction", "optim.drift_correction.DriftCorrection.undo", lambda _: None),
         ("private step", "dp.per_sample_gradients.DenseGradient.dense", lambda self: self.values.mT),
         ("out of memory", "out_of_memory._OUT_OF_MEMORY_TEXTS", ()),

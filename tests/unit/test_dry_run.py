@@ -73,19 +73,19 @@ def wide(tmp_path_factory: pytest.TempPathFactory) -> DryRunSetup:
 
 
 def test_a_language_model_is_measured_on_as_many_tokens_as_the_settings_allow(tmp_path: Path) -> None:
-    bench = bench_of(tiny_llama(tmp_path, longest=40), LLAMA_ORDER, max_length=32)
-    assert (len(bench.example["input_ids"]), len(bench.example["labels"])) == (32, 32)
-    assert measure(bench, run(LLAMA_ORDER, 2), ignore).seconds > 0
-    assert len(longest_example(bench.model, 64)["input_ids"]) == 40, "the model has no more positions"
+    setup = bench_of(tiny_llama(tmp_path, longest=40), LLAMA_ORDER, max_length=32)
+    assert (len(setup.example["input_ids"]), len(setup.example["labels"])) == (32, 32)
+    assert measure(setup, run(LLAMA_ORDER, 2), ignore).seconds > 0
+    assert len(longest_example(setup.model, 64)["input_ids"]) == 40, "the model has no more positions"
 
 
 @pytest.mark.parametrize("uses_muon", [False, True])
 def test_a_dry_run_with_muon_allocates_no_state_of_adamw(uses_muon: bool, tmp_path: Path) -> None:
     order = replace(LLAMA_ORDER, extra_core_rank=8)
-    bench = bench_of(tiny_llama(tmp_path), order)
+    setup = bench_of(tiny_llama(tmp_path), order)
     has_state = []
     with register_optimizer_step_post_hook(lambda optimizer, *_: has_state.append(bool(optimizer.state))):
-        measure(bench, replace(run(order, 2), frozen_ranks=6, uses_adapter_muon=uses_muon), ignore)
+        measure(setup, replace(run(order, 2), frozen_ranks=6, uses_adapter_muon=uses_muon), ignore)
     assert set(has_state) == {not uses_muon}
 
 
@@ -94,31 +94,31 @@ def test_a_dry_run_leaves_room_only_for_personalization_with_adamw(
 ) -> None:
     (tmp_path / "status").write_text("VmHWM: 1024 kB")
     monkeypatch.setattr("raflora.worker.trainer.dry_run._STATUS", tmp_path / "status")
-    bench = bench_of(tiny_llama(tmp_path), LLAMA_ORDER)
+    setup = bench_of(tiny_llama(tmp_path), LLAMA_ORDER)
     muon = replace(run(LLAMA_ORDER, 2), uses_adapter_muon=True)
-    assert measure(bench, muon, ignore).peak_bytes == MIB, "the local pass keeps Muon"
-    one_moment = sum(each.nbytes for each in bench.model.live.parameters() if each.requires_grad)
-    assert measure(replace(bench, personalizes_with_adamw=True), muon, ignore).peak_bytes == MIB + one_moment
+    assert measure(setup, muon, ignore).peak_bytes == MIB, "the local pass keeps Muon"
+    one_moment = sum(each.nbytes for each in setup.model.live.parameters() if each.requires_grad)
+    assert measure(replace(setup, personalizes_with_adamw=True), muon, ignore).peak_bytes == MIB + one_moment
 
 
 def test_a_text_has_the_maximum_length_of_the_model_and_tokenizer(tmp_path: Path) -> None:
-    bench = bench_of(save_bert(tmp_path), BERT_ORDER, max_length=100)
-    assert (len(bench.example["input_ids"]), bench.example["labels"]) == (16, 0)
-    assert measure(bench, run(BERT_ORDER, 8), ignore).peak_bytes > MIB
+    setup = bench_of(save_bert(tmp_path), BERT_ORDER, max_length=100)
+    assert (len(setup.example["input_ids"]), setup.example["labels"]) == (16, 0)
+    assert measure(setup, run(BERT_ORDER, 8), ignore).peak_bytes > MIB
 
 
 def test_an_image_has_the_model_s_channels_and_size(tmp_path: Path) -> None:
-    bench = bench_of(save_vit(tmp_path), VIT_ORDER)
-    assert bench.example["pixel_values"].shape == (1, 8, 8)
-    assert measure(bench, run(VIT_ORDER, 2), ignore).seconds > 0
+    setup = bench_of(save_vit(tmp_path), VIT_ORDER)
+    assert setup.example["pixel_values"].shape == (1, 8, 8)
+    assert measure(setup, run(VIT_ORDER, 2), ignore).seconds > 0
 
 
 def test_features_are_pooled_or_per_token(wide: DryRunSetup, tmp_path: Path) -> None:
     assert wide.example["features"].shape == (WIDTH,)
     order = replace(FEATURES_ORDER, target_modules=("all-linear",))
-    bench = bench_of(save_wide_features(tmp_path, layers=1), order, max_length=12)
-    assert bench.example["features"].shape == (12, 16)
-    assert measure(bench, run(order, 8), ignore).seconds > 0
+    setup = bench_of(save_wide_features(tmp_path, layers=1), order, max_length=12)
+    assert setup.example["features"].shape == (12, 16)
+    assert measure(setup, run(order, 8), ignore).seconds > 0
 
 
 @pytest.mark.search
@@ -127,10 +127,10 @@ def test_memory_grows_with_the_rank_by_the_size_of_factors_gradients_and_optimiz
     # 32 MiB, show reliably in the resident memory. One factor of this rank is such a block.
     width = 4096
     rank = 2056
-    bench = bench_of(save_wide_features(tmp_path, width=width), FEATURES_ORDER)
+    setup = bench_of(save_wide_features(tmp_path, width=width), FEATURES_ORDER)
     ranks = (8, rank, 8)
     small, large, small_again = (
-        measure(bench, run(FEATURES_ORDER, each, steps=3), ignore).peak_bytes for each in ranks
+        measure(setup, run(FEATURES_ORDER, each, steps=3), ignore).peak_bytes for each in ranks
     )
     # Two factors, each held as weight, gradient and two optimizer moments.
     at_least = (rank - 8) * 2 * width * 4 * 4

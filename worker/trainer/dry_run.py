@@ -27,7 +27,7 @@ from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter
 from raflora.worker.trainer.out_of_memory import free_memory
 from raflora.worker.trainer.tasks.task import Collator, longest_input, num_embeddings, tokenizer_in
-from raflora.worker.trainer.training import Report, train
+from raflora.worker.trainer.training import Report, TrainingOptions, train
 from raflora.worker.trainer_protocol import DryRun, ModelOrder, Privacy
 
 WARM_UP_STEPS = 2  # the first step allocates memory, and the second may still select kernels
@@ -63,13 +63,13 @@ def load_dry_run_setup(config: WorkerConfig, order: ModelOrder) -> DryRunSetup:
     preparation = model.task.prepare(model.folder, model.base, model.labels, config.data)
     clip = config.policy.privacy.clip if config.policy.privacy is not None else 0.0
     example = longest_example(model, config.data.max_length, preparation)
-    bench = DryRunSetup(model, preparation.collator, example, clip, config.personalizes_with_adamw(order.task))
+    setup = DryRunSetup(model, preparation.collator, example, clip, config.personalizes_with_adamw(order.task))
     # Keep the one-time costs of a process's first step (imports, kernels) out of the measurements.
-    _train(bench, DryRun("", order, lora_rank=model.rank, micro_batch=1, steps=1), _ignore)
-    return bench
+    _train(setup, DryRun("", order, lora_rank=model.rank, micro_batch=1, steps=1), _ignore)
+    return setup
 
 
-def measure(bench: DryRunSetup, run: DryRun, report: Report) -> StepCost:
+def measure(setup: DryRunSetup, run: DryRun, report: Report) -> StepCost:
     """Train `run.steps` batches of `run.micro_batch` examples at `run.lora_rank` and return the cost of a step.
 
     The time is the median after warm-up. Raises InvalidRequest for fewer than WARM_UP_STEPS + 1 steps. Training errors,
@@ -78,10 +78,10 @@ def measure(bench: DryRunSetup, run: DryRun, report: Report) -> StepCost:
     if run.steps <= WARM_UP_STEPS:
         raise InvalidRequest(f"dry run: {run.steps} steps; more than the {WARM_UP_STEPS} warm-up steps are needed")
     if run.order.trains_core:
-        write_adapter(bench.model, initial_cores(bench.model.spec, run.lora_rank, _SEED), scaling=1.0)
+        write_adapter(setup.model, initial_cores(setup.model.spec, run.lora_rank, _SEED), scaling=1.0)
     else:
-        trains_core = bool(run.order.extra_core_rank) and not bench.clip
-        put_adapter(bench.model, run.lora_rank, run.frozen_ranks, has_extra_core=trains_core)
+        trains_core = bool(run.order.extra_core_rank) and not setup.clip
+        put_adapter(setup.model, run.lora_rank, run.frozen_ranks, has_extra_core=trains_core)
     ends: list[float] = []
 
     def note(step: int, total_steps: int, train_loss: float) -> None:
@@ -89,10 +89,10 @@ def measure(bench: DryRunSetup, run: DryRun, report: Report) -> StepCost:
             ends.append(time.perf_counter())
         report(step, total_steps, train_loss)
 
-    memory = _PeakMemory(bench.model.device)
-    examples = _train(bench, run, note)
+    memory = _PeakMemory(setup.model.device)
+    examples = _train(setup, run, note)
     seconds = statistics.median(np.diff(ends[WARM_UP_STEPS - 1 :]).tolist())
-    return StepCost(memory.peak_bytes() + _personalization_bytes(bench, run), seconds * run.micro_batch / examples)
+    return StepCost(memory.peak_bytes() + _personalization_bytes(setup, run), seconds * run.micro_batch / examples)
 
 
 def put_adapter(model: AdaptedModel, rank: int, frozen_ranks: int = 0, *, has_extra_core: bool = False) -> None:
@@ -103,23 +103,24 @@ def put_adapter(model: AdaptedModel, rank: int, frozen_ranks: int = 0, *, has_ex
     write_adapter(model, rank_slice, scaling=1.0, remainder=above, has_extra_core=has_extra_core)
 
 
-def _personalization_bytes(bench: DryRunSetup, run: DryRun) -> int:
+def _personalization_bytes(setup: DryRunSetup, run: DryRun) -> int:
     """Return what personalization needs beyond the measured step. AdamW keeps one moment more than Muon."""
-    if bench.personalizes_with_adamw and run.uses_adapter_muon and not bench.clip:
-        return torch.float32.itemsize * bench.model.spec.per_rank * run.lora_rank
+    if setup.personalizes_with_adamw and run.uses_adapter_muon and not setup.clip:
+        return torch.float32.itemsize * setup.model.spec.per_rank * run.lora_rank
     return 0
 
 
-def _train(bench: DryRunSetup, run: DryRun, report: Report) -> int:
+def _train(setup: DryRunSetup, run: DryRun, report: Report) -> int:
     """Run the training steps and return the number of examples per step."""
-    arguments: dict[str, Any] = {"collator": bench.collator, "memory_batch": run.micro_batch, "report": report}
-    if not bench.clip:
-        train(bench.model, [bench.example] * (run.steps * run.micro_batch), _plan(run), **arguments)
+    options = TrainingOptions(run.micro_batch)
+    arguments: dict[str, Any] = {"collator": setup.collator, "report": report, "options": options}
+    if not setup.clip:
+        train(setup.model, [setup.example] * (run.steps * run.micro_batch), _plan(run), **arguments)
         return run.micro_batch
     examples = run.micro_batch
     # With a sampling rate of 1, every example is in every batch.
-    privacy = Privacy(noise=1.0, clip=bench.clip, sampling_rate=1.0, steps=run.steps)
-    train_with_dp_sgd(bench.model, [bench.example] * examples, _plan(run), privacy=privacy, **arguments)
+    privacy = Privacy(noise=1.0, clip=setup.clip, sampling_rate=1.0, steps=run.steps)
+    train_with_dp_sgd(setup.model, [setup.example] * examples, _plan(run), privacy=privacy, **arguments)
     return examples
 
 

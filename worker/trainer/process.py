@@ -176,7 +176,7 @@ class _Trainer:
         self._stopping = stopping
         self._group = group  # None for single-process training
         self._session: _Session | None = None
-        self._bench: tuple[str, ModelOrder, DryRunSetup] | None = None  # a dry run's settings, model request and model
+        self._dry_run_setup: tuple[str, ModelOrder, DryRunSetup] | None = None  # its settings, model request and model
 
     def answer(self, line: bytes) -> Answer:
         """Handle a request and return its final answer, or Failed on any error. Progress is reported meanwhile."""
@@ -354,7 +354,7 @@ class _Trainer:
         """Release the loaded model and data, and apply these settings."""
         if self._session is not None:
             gc.unfreeze()  # otherwise only a fork server's imports are frozen, and scanning them copies its memory
-        self._session = self._bench = None
+        self._session = self._dry_run_setup = None
         if self._group is not None:
             self._group.accompany = None  # this closure references the model
         free_memory()
@@ -366,19 +366,19 @@ class _Trainer:
     def _dry_run(self, request: DryRun) -> DryRunDone:
         from raflora.worker.trainer.dry_run import load_dry_run_setup, measure  # noqa: PLC0415
 
-        if self._bench is None or self._bench[:2] != (request.config_json, request.order):
+        if self._dry_run_setup is None or self._dry_run_setup[:2] != (request.config_json, request.order):
             config = self._reset(request.config_json)
-            self._bench = request.config_json, request.order, load_dry_run_setup(config, request.order)
-        bench = self._bench[2]
-        step = measure(bench, request, Progress(self._say, "measuring", self._stopping))
+            self._dry_run_setup = request.config_json, request.order, load_dry_run_setup(config, request.order)
+        setup = self._dry_run_setup[2]
+        step = measure(setup, request, Progress(self._say, "measuring", self._stopping))
         return DryRunDone(
             peak_bytes=step.peak_bytes,
             seconds_per_step=step.seconds,
-            base_model_digest=bench.model.base_model_digest,
-            largest_rank=bench.model.spec.largest_rank,
-            device=str(bench.model.device),
-            memory_bytes=memory_bytes(bench.model.device),
-            per_rank=bench.model.spec.per_rank,
+            base_model_digest=setup.model.base_model_digest,
+            largest_rank=setup.model.spec.largest_rank,
+            device=str(setup.model.device),
+            memory_bytes=memory_bytes(setup.model.device),
+            per_rank=setup.model.spec.per_rank,
         )
 
     def _train(self, request: Train) -> Trained:
@@ -389,6 +389,7 @@ class _Trainer:
         from raflora.worker.trainer.optim.kept_momentum import momentum_in  # noqa: PLC0415
         from raflora.worker.trainer.slice_training import train_slice  # noqa: PLC0415
         from raflora.worker.trainer.time_limit import StopInTime  # noqa: PLC0415
+        from raflora.worker.trainer.training import TrainingOptions  # noqa: PLC0415
 
         session = self._session_for(request)
         if session.config.evaluator:
@@ -400,17 +401,17 @@ class _Trainer:
         stop = (
             StopInTime(request.time_limit, group.agree, blocks.stops if blocks else ()) if request.time_limit else None
         )
-        if request.privacy is None:
-            train = partial(
-                train,
-                decays=request.decays,
-                class_counts=session.data.class_counts,
-                stop=stop,
-                blocks=blocks,
-                replay=session.replay if plan.uses_replay else None,
-            )
-        if files := self._checkpoint_files(request, session):
-            train = partial(train, checkpoints=files if request.privacy else Checkpoints(files))
+        files = self._checkpoint_files(request, session)
+        train = partial(train, checkpoints=files) if request.privacy else train
+        options = TrainingOptions(
+            group=group,
+            blocks=blocks,
+            decays=request.decays,
+            replay=session.replay if plan.uses_replay else None,
+            class_counts=session.data.class_counts,
+            stop=stop,
+            checkpoints=Checkpoints(files) if files else None,
+        )
         session.records.note(Use.PERSONALIZED if request.keeps_steps else Use.TRAINED, request.round)
         progress = Progress(self._say, "training", self._stopping, session.model.device)
 
@@ -418,8 +419,8 @@ class _Trainer:
             self._prepare_model(session)
             task = self._slice_task(request, session)
             with momentum_in(request.momentum, writes=self._is_first) as kept:
-                trains = partial(train, momentum=kept) if kept else train
-                return train_slice(session.model, task, trains, memory_batch=micro_batch, report=progress, group=group)
+                attempt = replace(options, memory_batch=micro_batch, momentum=kept)
+                return train_slice(session.model, task, train, report=progress, options=attempt)
 
         try:
             (update, outcome), micro_batch = session.training.fit(

@@ -8,11 +8,10 @@ from raflora.common.lora.drift import Drift
 from raflora.common.lora.remainder import Remainder
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.data.loading import Example
-from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.model.adapter import AdaptedModel, read_update, write_adapter
 from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments
 from raflora.worker.trainer.tasks.task import Collator
-from raflora.worker.trainer.training import Report, WorkOutcome
+from raflora.worker.trainer.training import Report, TrainingOptions, WorkOutcome
 
 
 @dataclass(frozen=True)
@@ -36,9 +35,8 @@ def train_slice(
     task: SliceTask,
     train: Callable[..., WorkOutcome],
     *,
-    memory_batch: int | None,
     report: Report,
-    group: Group = SINGLE_PROCESS,
+    options: TrainingOptions = TrainingOptions(),
 ) -> tuple[Adapter, WorkOutcome]:
     """Load the slice into the model, train it, and return the update. `train` is `training.train` or DP-SGD."""
     trains_core = bool(task.extra_core_rank) and not task.uses_dp_sgd
@@ -52,12 +50,10 @@ def train_slice(
     )
     if task.sends_moments:  # only then are Muon's steps whitened, because a whitened core reveals the moments
         collect_moments(model.remainder)
-    outcome = train(
-        model, task.examples, task.plan, collator=task.collator, memory_batch=memory_batch, report=report, group=group
-    )
+    outcome = train(model, task.examples, task.plan, collator=task.collator, report=report, options=options)
     update = read_update(model, extra_core_rank=task.extra_core_rank)
     if not task.sends_moments:
         return update, outcome
-    group.agree()
-    moments = collected_moments(model.remainder, group.add_up)
+    options.group.agree()
+    moments = collected_moments(model.remainder, options.group.add_up)
     return replace(update, tensors={**update.tensors, **moments}), outcome

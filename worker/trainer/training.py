@@ -43,7 +43,7 @@ from raflora.worker.trainer.model.core_with_slice import fused_cores, moment_sum
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
-from raflora.worker.trainer.optim.step import muon_for_cores
+from raflora.worker.trainer.optim.step import StepOptions, muon_steps
 from raflora.worker.trainer.optim.whitening import InputWhitening
 from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.replay_step import Conversations, ReplayStep
@@ -109,72 +109,74 @@ class TrainerCache:
         self._settings = settings
 
 
+@dataclass(frozen=True)
+class TrainingOptions:
+    """How a site runs a plan. DP-SGD reads only the first two fields."""
+
+    # The number of examples that fit in memory at once; None: all. The plan's batch is accumulated from equal
+    # micro-batches of at most that size, so the effective batch is the same on every machine.
+    memory_batch: int | None = None
+    group: Group = SINGLE_PROCESS  # each of its processes trains, and computes its part of each batch
+    blocks: RoundBlocks | None = None  # train once on these, in their order
+    decays: bool = False  # the learning rate falls linearly to zero after the warmup
+    pruning: Pruning | None = None  # train_loss includes its regularizer
+    replay: Conversations | None = None
+    momentum: KeptMomentum | None = None
+    class_counts: Sequence[int] = ()  # saves counting the labels for the logit adjustment
+    stop: TrainerCallback | None = None  # it may end the training early
+    checkpoints: Checkpoints | None = None
+    cache: TrainerCache | None = None  # for callers that train many clients in sequence
+
+
 def train(
     model: AdaptedModel,
     examples: Sequence[Example],
     plan: TrainingPlan,
     *,
     collator: Collator,
-    memory_batch: int | None,
     report: Report,
-    pruning: Pruning | None = None,
-    decays: bool = False,
-    group: Group = SINGLE_PROCESS,
-    last: TrainerCache | None = None,
-    class_counts: Sequence[int] = (),
-    stop: TrainerCallback | None = None,
-    blocks: RoundBlocks | None = None,
-    checkpoints: Checkpoints | None = None,
-    momentum: KeptMomentum | None = None,
-    replay: Conversations | None = None,
+    options: TrainingOptions = TrainingOptions(),
 ) -> WorkOutcome:
-    """Train the live adapter in place. Raises Diverged.
-
-    `memory_batch` is the number of examples that fit in memory at once. The plan's batch is accumulated from equal
-    micro-batches of at most that size, so the effective batch is the same on every machine. With `pruning`, train_loss
-    includes the regularizer. With `decays`, the learning rate falls linearly to zero after the warmup. In a process
-    group, every process calls this function and computes its part of each batch. `last` caches the Trainer for callers
-    that train many clients in sequence. `class_counts` saves counting the labels for the logit adjustment.
-    `stop` is a callback that may end the training early. With `blocks`, it trains once on those, in their order.
-    """
+    """Train the live adapter in place. Raises Diverged."""
     if plan.batch_size < 1 or (plan.local_steps < 1 and plan.local_epochs <= 0):
         raise InvalidRequest(f"plan: nothing to do in {plan}")
-    all_examples = examples
-    plan, examples, gaps = _for_this_round(plan, examples, blocks)
-    last = None if gaps else last
+    group = options.group
+    checkpoints = options.checkpoints
+    pruning = options.pruning
+    plan, drawn, gaps = _for_this_round(plan, examples, options.blocks)
+    cache = None if gaps else options.cache
     set_dropout(model, plan.lora_dropout)
-    settings = _trainer_settings(plan, group, memory_batch, decays=decays)
-    settings |= {"train_sampling_strategy": "sequential"} if blocks else {}
-    trainer = last.take(settings) if last else None
+    settings = _trainer_settings(plan, options)
+    trainer = cache.take(settings) if cache else None
     seed = plan.seed % MAX_SEED
     if trainer is None:
         arguments = _arguments(model, **settings, seed=seed, data_seed=seed, learning_rate=plan.learning_rate)
         kind = for_group(model.task.trainer_class, group, gaps)
-        trainer = _trainer(model, arguments, collator, [_ProgressCallback(report)], kind, train_dataset=examples)
+        trainer = _trainer(model, arguments, collator, [_ProgressCallback(report)], kind, train_dataset=drawn)
     else:
-        trainer.begin_anew(model.live, examples, seed=seed, learning_rate=plan.learning_rate)
+        trainer.begin_anew(model.live, drawn, seed=seed, learning_rate=plan.learning_rate)
         trainer.remove_callback(_ProgressCallback)
         trainer.add_callback(_ProgressCallback(report))
     prunes = pruning is not None and shrunk_rank(model.rank, pruning.share) > 0
     trainer.extra_loss = (lambda: _pruning_loss(model, pruning)) if pruning and prunes else None
     started = time.monotonic()
-    adjusts = plan.freezes_head and not decays  # only personalization decays, and it should learn the class mix
-    adjusted = adjusted_logits(model, all_examples, class_counts, plan.recipe) if adjusts else nullcontext(0.0)
+    adjusts = plan.freezes_head and not options.decays  # only personalization decays, and it should learn the class mix
+    adjusted = adjusted_logits(model, examples, options.class_counts, plan.recipe) if adjusts else nullcontext(0.0)
     with (
-        with_callback(trainer, stop) if stop else nullcontext(),
-        with_callback(trainer, ReplayStep(trainer, replay, group)) if replay else nullcontext(),
+        with_callback(trainer, options.stop) if options.stop else nullcontext(),
+        with_callback(trainer, ReplayStep(trainer, options.replay, group)) if options.replay else nullcontext(),
         frozen_by_plan(model, plan),
         fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules
         kept_loss_scale(trainer, model),
         adjusted as full_loss,
-        _core_steps(trainer, model, plan, group, full_loss, momentum=momentum) as parts,
+        _steps(trainer, model, plan, options, full_loss) as parts,
         checkpoints.resuming(trainer, parts) if checkpoints else nullcontext() as saved,
     ):
         result = _run(trainer, tensor_cores(model.device)(lambda: trainer.train(saved)))
     seconds = time.monotonic() - started
     check_finite(trainer.model)
-    if last and isinstance(trainer, ExactTrainer):
-        last.put(trainer, settings)
+    if cache and isinstance(trainer, ExactTrainer):
+        cache.put(trainer, settings)
     if checkpoints and saved:
         return WorkOutcome({"train_loss": checkpoints.mean_loss}, checkpoints.earlier_seconds + seconds)
     return WorkOutcome({"train_loss": float(result.training_loss)}, seconds)
@@ -193,29 +195,21 @@ def _for_this_round(
 
 
 @contextmanager
-def _core_steps(
-    trainer: Any,
-    model: AdaptedModel,
-    plan: TrainingPlan,
-    group: Group,
-    full_loss: float,
-    *,
-    momentum: KeptMomentum | None,
+def _steps(
+    trainer: Any, model: AdaptedModel, plan: TrainingPlan, options: TrainingOptions, full_loss: float
 ) -> Iterator[list[Resumable]]:
     """A whitened core reveals its moments, so a site that withholds them, and collects none, does not whiten."""
     sums = moment_sums(model.remainder)
-    whitening = InputWhitening(sums, group) if sums else None
-    with muon_for_cores(
-        trainer,
-        model.live,
-        plan,
-        full_loss,
+    whitening = InputWhitening(sums, options.group) if sums else None
+    step = StepOptions(
+        group=options.group,
+        momentum=options.momentum,
+        full_loss=full_loss,
         is_squared_error=task_spec(model.task.name).is_squared_error,
         whitening=whitening if plan.uses_moments else None,
         slows_slice=True,
-        group=group,
-        momentum=momentum,
-    ) as parts:
+    )
+    with muon_steps(trainer, model.live, plan, step) as parts:
         yield [*parts, whitening] if whitening else parts
 
 
@@ -334,14 +328,15 @@ class _ProgressCallback(TrainerCallback):
         self._report(self._predicted, len(eval_dataloader), 0.0)
 
 
-def _trainer_settings(plan: TrainingPlan, group: Group, memory_batch: int | None, *, decays: bool) -> dict[str, Any]:
+def _trainer_settings(plan: TrainingPlan, options: TrainingOptions) -> dict[str, Any]:
     """Return the training arguments that a cached Trainer must share with this plan."""
+    group = options.group
     per_process = per_process_batch(plan.batch_size, group.size)
-    part = largest_divisor(per_process, at_most=memory_batch or per_process)
+    part = largest_divisor(per_process, at_most=options.memory_batch or per_process)
     return {
         "per_device_train_batch_size": part * group.size,  # the micro-batch of the whole process group
         "gradient_accumulation_steps": per_process // part,
-        "lr_scheduler_type": "linear" if decays else "constant_with_warmup",
+        "lr_scheduler_type": "linear" if options.decays else "constant_with_warmup",
         "warmup_steps": plan.warmup_steps,
         "weight_decay": plan.weight_decay,
         "max_grad_norm": plan.max_grad_norm,
@@ -349,6 +344,7 @@ def _trainer_settings(plan: TrainingPlan, group: Group, memory_batch: int | None
         "logging_steps": 1,
         "logging_nan_inf_filter": False,  # a non-finite loss must be reported, not replaced by an average
         **({"max_steps": plan.local_steps} if plan.local_steps else {"num_train_epochs": plan.local_epochs}),
+        **({"train_sampling_strategy": "sequential"} if options.blocks else {}),
     }
 
 

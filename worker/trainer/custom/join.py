@@ -230,7 +230,7 @@ class Round:
                 lower-case letters, digits and underscores. Fractions such as `accuracy` and `f1` must be from 0 to 1.
 
         Returns:
-            `True` if the update was handed over for upload. `False`, with a warning, if the round is no longer wanted
+            `True` if the update was accepted for upload. `False`, with a warning, if the round is no longer wanted
             or the adapter contains NaN or infinity; the loop can continue with the next round.
 
         Raises:

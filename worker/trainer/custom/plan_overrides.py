@@ -19,7 +19,7 @@ from raflora.worker.trainer.attributes import override_attributes
 from raflora.worker.trainer.checkpoints import Resumable
 from raflora.worker.trainer.model.core_with_slice import named_cores
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
-from raflora.worker.trainer.optim.step import muon_for_cores
+from raflora.worker.trainer.optim.step import StepOptions, muon_steps
 from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.training import MAX_SEED
 
@@ -51,7 +51,7 @@ def applying_plan(
             (trainer.accelerator.dataloader_config, {"data_seed": seed}),
         ):
             stack.enter_context(override_attributes(target, values))
-        parts = stack.enter_context(muon_for_cores(trainer, trainer.model, plan, momentum=momentum))
+        parts = stack.enter_context(muon_steps(trainer, trainer.model, plan, StepOptions(momentum=momentum)))
         _sync_batch_size(trainer)
         trainer.optimizer = trainer.lr_scheduler = None
         trainer.model_wrapped = trainer.model

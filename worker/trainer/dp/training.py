@@ -18,7 +18,6 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.data.loading import Example, LazyExamples, LocalData
 from raflora.worker.trainer.checkpoint_files import Checkpoint, CheckpointFiles
 from raflora.worker.trainer.checkpoints import TrainingState
-from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.dp.clipped_gradients import ClippedGradients
 from raflora.worker.trainer.dp.dp_sgd import Mechanism, RandomBytes, check_model
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate, example_gradients
@@ -26,7 +25,7 @@ from raflora.worker.trainer.dp.trial import needs_single_examples
 from raflora.worker.trainer.model.adapter import AdaptedModel, set_dropout
 from raflora.worker.trainer.optim.adapter_muon import adamw_shares
 from raflora.worker.trainer.tasks.task import Collator
-from raflora.worker.trainer.training import Report, WorkOutcome, check_finite, frozen_by_plan, train
+from raflora.worker.trainer.training import Report, TrainingOptions, WorkOutcome, check_finite, frozen_by_plan, train
 from raflora.worker.trainer_protocol import Privacy
 
 LEAST_TRIED = 2  # a name of earlier releases; dp/trial.py has the examples that are tried
@@ -53,30 +52,29 @@ def train_with_dp_sgd(
     *,
     privacy: Privacy,
     collator: Collator,
-    memory_batch: int | None,
     report: Report,
-    group: Group = SINGLE_PROCESS,
+    options: TrainingOptions = TrainingOptions(),
     random_bytes: RandomBytes = os.urandom,
     units: Sequence[Sequence[int]] = (),
     checkpoints: CheckpointFiles | None = None,
 ) -> WorkOutcome:
     """Train the live adapter in place with DP-SGD. Raises NotPrivate or Diverged.
 
-    `memory_batch` is the micro-batch size. Noise is added once per step, regardless of the number of micro-batches.
+    Noise is added once per step, regardless of the number of micro-batches.
     `units` lists the examples that are sampled and clipped as one; by default, each example is a unit. After a
     checkpoint, only the remaining steps are taken, with new samples and new noise.
     """
     if plan.batch_size < 1 or privacy.steps < 1:
         raise InvalidRequest(f"plan: nothing to do in {plan}")
-    if group.size > 1:
+    if options.group.size > 1:
         raise NotPrivate(
-            f"policy.privacy: {group.size} processes train for this worker, each with its own batch and noise; "
-            "DP-SGD needs a single process: remove [launch]"
+            f"policy.privacy: {options.group.size} processes train for this worker, each with its own batch and "
+            "noise; DP-SGD needs a single process: remove [launch]"
         )
     check_model(model.live)
     set_dropout(model, plan.lora_dropout)
     with frozen_by_plan(model, plan):
-        at_once = 1 if needs_single_examples(model) else memory_batch or plan.batch_size
+        at_once = 1 if needs_single_examples(model) else options.memory_batch or plan.batch_size
     like = torch.empty(0, device=model.device, dtype=model.dtype)
     shares = adamw_shares(list(model.layers.values()), plan, privacy.steps, like)
     started = time.monotonic()

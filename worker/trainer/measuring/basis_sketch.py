@@ -22,7 +22,7 @@ from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.moment_sums import counted_directions
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.time_limit import StopInTime
-from raflora.worker.trainer.training import Report, train
+from raflora.worker.trainer.training import Report, TrainingOptions, train
 
 _MAX_EXAMPLES = 256  # the leading directions hardly change with more
 
@@ -89,8 +89,8 @@ def collect_sketch(
 ) -> Adapter:
     """Return the sketch of this rank under the loaded adapter. The plan gives the batch size and the seed.
 
-    The sketch of a token layer (model/token_layers.py) is zero. The other arguments are those of `train`. In a process
-    group, all processes get the sketch of the whole.
+    The sketch of a token layer (model/token_layers.py) is zero. The other arguments are as in `train` and its options.
+    In a process group, all processes get the sketch of the whole.
     """
     steps = -(-min(len(examples), _MAX_EXAMPLES) // plan.batch_size)
     idle = replace(plan, learning_rate=0.0, local_steps=steps, muon_step=0.0, warmup_steps=0, lora_dropout=0.0)
@@ -100,9 +100,8 @@ def collect_sketch(
     with ExitStack() as hooks:
         for name, layer in sketched.items():
             hooks.enter_context(layer.register_forward_hook(sketches[name]))
-        train(
-            model, examples, idle, collator=collator, memory_batch=memory_batch, report=report, group=group, stop=stop
-        )
+        options = TrainingOptions(memory_batch, group, stop=stop)
+        train(model, examples, idle, collator=collator, report=report, options=options)
     if stop and stop.stopped_after:
         log.warning("out of time; the sketch has fewer records", batches=stop.stopped_after, of=steps)
     group.agree()

@@ -21,6 +21,7 @@ from raflora.worker.trainer.attributes import with_callback
 from raflora.worker.trainer.checkpoints import Resumable
 from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.model.core_with_slice import bases_of, core_of
+from raflora.worker.trainer.optim.drift_correction import corrected_drift
 from raflora.worker.trainer.optim.kept_momentum import (
     KeptMomentum,
     LayerMomentum,
@@ -115,8 +116,8 @@ def muon_for_adapter(
         momentum = list(muon.by_layer(layers)) if kept else []
         if kept and kept.earlier:
             restore_momentum(momentum, kept.earlier, plan.recipe)
-        with with_callback(trainer, muon):
-            yield [muon]
+        with with_callback(trainer, muon), corrected_drift(trainer, model) as drift:
+            yield [muon, drift]
         if kept:
             kept.latest = encode_momentum(momentum)
     finally:

@@ -1,6 +1,7 @@
 """The trainer's part of drift correction (common/lora/drift.py)."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -8,6 +9,8 @@ from transformers import TrainerCallback, TrainerState, TrainingArguments
 
 from raflora.common.lora.adapter import Array
 from raflora.common.recipe.versions import Recipe
+from raflora.worker.trainer.attributes import with_callback
+from raflora.worker.trainer.model.core_with_slice import core_drifts, named_cores
 
 
 class DriftCorrection(TrainerCallback):
@@ -40,3 +43,14 @@ class DriftCorrection(TrainerCallback):
         if self._drifts:
             cores, drifts = zip(*((core.detach(), drift.to(core.device)) for core, drift in self._drifts), strict=True)
             torch._foreach_add_(cores, drifts, alpha=part)
+
+
+@contextmanager
+def corrected_drift(trainer: Any, model: torch.nn.Module) -> Iterator[DriftCorrection]:
+    """Within the context, add the cores' drift step by step. It is removed again at the end."""
+    drift = DriftCorrection(named_cores(model).values(), core_drifts(model))
+    try:
+        with with_callback(trainer, drift):
+            yield drift
+    finally:
+        drift.undo()

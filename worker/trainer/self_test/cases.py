@@ -27,7 +27,7 @@ from raflora.worker.trainer.out_of_memory import MicroBatch
 from raflora.worker.trainer.self_test.models import BATCH_SIZE, CLASSIFIER, LANGUAGE, batch_for, drift_for, write_start
 from raflora.worker.trainer.self_test.references import first_adapter_step, first_muon_step, gradient_sum
 from raflora.worker.trainer.tasks.task import Collator
-from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import ModelOrder, Privacy
 
 _STEPS = 6  # float16 may skip its first steps while it finds a loss scale
@@ -117,7 +117,7 @@ def run_case(case: Case, folder: Path, device: str) -> CaseResult:
         # Muon's first step is compared, so find the loss scale first.
         if (case.uses_muon or case.uses_adapter_muon) and model.dtype == torch.float16:
             idle = replace(_plan_for(case), learning_rate=0.0, muon_step=0.0)
-            train(model, batch_for(case.order), idle, collator=collator, memory_batch=None, report=lambda *_: None)
+            train(model, batch_for(case.order), idle, collator=collator, report=lambda *_: None)
         if case.uses_adapter_muon:
             return _adapter_step(case, model, collator, first_adapter_step(on_cpu, expected.gradients, _plan_for(case)))
         return _compare(case, _trained(case, model, collator), expected, model)
@@ -161,7 +161,7 @@ def _adapter_step(
         after.setdefault(step, matrices())
 
     after = {0: matrices()}
-    train(model, batch_for(case.order), _plan_for(case), collator=collator, memory_batch=None, report=report)
+    train(model, batch_for(case.order), _plan_for(case), collator=collator, report=report)
     errors = [(after[1][name] - after[0][name] - step).norm() / step.norm() for name, step in expected.items()]
     worst = float(torch.stack(errors).max())
     allowed = _STEP_TOLERANCE if _is_exact(case, model) else _ROUNDED_STEP_TOLERANCE
@@ -236,7 +236,7 @@ def _trained(case: Case, model: AdaptedModel, collator: Collator) -> _Measured:
             torch.empty(_IMPOSSIBLE_BYTES, dtype=torch.uint8, device=model.device)
 
     def work(micro_batch: int) -> None:
-        how: dict[str, Any] = {"collator": collator, "memory_batch": micro_batch, "report": report}
+        how: dict[str, Any] = {"collator": collator, "report": report, "options": TrainingOptions(micro_batch)}
         if case.noise is None:
             train(model, examples, plan, **how)
         else:
