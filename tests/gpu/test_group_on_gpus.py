@@ -2,8 +2,6 @@
 
 import asyncio
 import json
-import os
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -68,11 +66,6 @@ async def adapted(
         return decode(content, Layout(spec, RANK), "the test"), dict(measured.metrics)
     finally:
         await trainer.stop()
-
-
-@pytest.fixture(autouse=True)
-def environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
 
 
 def site(folder: Path, order: ModelOrder = VIT_ORDER) -> Path:

@@ -6,6 +6,7 @@
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/ops/_scaled_dot_product_attention_math.h>
+#include <ATen/ops/_scaled_dot_product_flash_attention_for_cpu.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
 #include <c10/core/CPUAllocator.h>
 #include <torch/library.h>
@@ -24,6 +25,9 @@ static std::vector<int64_t> allocated, reserved, peak, others;
 static std::mutex mem_mutex;
 static thread_local int current = 0;
 static bool initialized = false;
+static std::atomic<int64_t> uploaded{0}, downloaded{0};  // the bytes that have crossed the bus
+static std::atomic<int64_t> unawaited{0};  // copies to the host that a real GPU would finish only later
+static bool skips_products = false;  // matrix products give zeros, for measuring the memory of large layers
 static bool trace = std::getenv("STAND_IN_TRACE") != nullptr;
 
 // ------------------------------------------------------------ memory
@@ -193,6 +197,21 @@ static bool may_mix(const std::string& name) {
       || name == "aten::copy_" || name == "aten::_copy_from" || name == "aten::_foreach_copy_" || name == "aten::set_";
 }
 
+static bool skip_product(const FunctionSchema& schema, torch::jit::Stack* stack) {
+  const auto& name = schema.name();
+  bool adds = name == "aten::addmm" || name == "aten::addmm_";
+  if (!adds && name != "aten::mm") return false;
+  size_t n = schema.arguments().size();
+  auto given = torch::jit::last(*stack, n);
+  auto left = given[adds].toTensor(), right = given[adds + 1].toTensor();
+  auto result = name == "aten::addmm_" ? given[0].toTensor()
+      : schema.arguments().back().is_out() ? given.back().toTensor() : at::empty({0}, left.options());
+  result.resize_({left.size(0), right.size(1)}).zero_();
+  torch::jit::drop(*stack, n);
+  stack->emplace_back(result);
+  return true;
+}
+
 static void fallback(const OperatorHandle& op, torch::jit::Stack* stack) {
   const auto& schema = op.schema();
   const auto& name = schema.name();
@@ -239,7 +258,7 @@ static void fallback(const OperatorHandle& op, torch::jit::Stack* stack) {
       v = l;
     } else if (v.isDevice() && v.toDevice().is_cuda()) v = Device(kCPU);
   }
-  op.redispatchBoxed(DispatchKeySet(DispatchKey::CPU), stack);
+  if (!(skips_products && skip_product(schema, stack))) op.redispatchBoxed(DispatchKeySet(DispatchKey::CPU), stack);
   for (auto& [cuda, cpu] : aliases.pairs) aliases.settle(cuda, cpu);
   auto r = schema.returns().size();
   for (size_t i = stack->size() - r; i < stack->size(); i++) {
@@ -274,7 +293,10 @@ static at::Tensor empty_strided(IntArrayRef size, IntArrayRef stride, std::optio
   return at::detail::empty_strided_generic(size, stride, &allocator, DispatchKeySet(DispatchKey::CUDA),
       dtype.value_or(typeMetaToScalarType(at::get_default_dtype())));
 }
-static at::Tensor& copy_(at::Tensor& self, const at::Tensor& src, bool) {
+static at::Tensor& copy_(at::Tensor& self, const at::Tensor& src, bool non_blocking) {
+  // A blocking copy converts the dtype on the host, so the bus carries the GPU's.
+  if (self.is_cuda() && src.is_cpu()) uploaded += self.numel() * self.element_size();
+  if (self.is_cpu() && src.is_cuda()) { downloaded += self.numel() * src.element_size(); unawaited += non_blocking; }
   Aliases a;
   auto to = a.of(self), from = a.of(src);
   to.copy_(from);
@@ -285,6 +307,12 @@ static at::Tensor sdpa(const at::Tensor& q, const at::Tensor& k, const at::Tenso
   std::optional<at::Tensor> bias = mask;
   if (mask && mask->defined() && mask->scalar_type() == kBool)
     bias = at::zeros_like(*mask, q.options()).masked_fill(mask->logical_not(), -std::numeric_limits<double>::infinity());
+  // Like a GPU's kernels, this one does not store the scores of all pairs of tokens.
+  bool is_plain = q.dim() == 4 && q.size(0) == k.size(0) && q.size(3) == v.size(3) && q.numel() && k.numel()
+      && q.stride(3) == 1 && k.stride(3) == 1 && v.stride(3) == 1 && (gqa || q.size(1) == k.size(1));
+  bool has_bias = bias && bias->defined();
+  if (is_plain && dropout == 0 && (!has_bias || (bias->dim() == 4 && !bias->requires_grad())))
+    return std::get<0>(at::_scaled_dot_product_flash_attention_for_cpu(q, k, v, 0.0, causal, bias, scale));
   return std::get<0>(at::_scaled_dot_product_attention_math(q, k, v, bias, dropout, causal, std::nullopt, scale, gqa));
 }
 
@@ -301,6 +329,8 @@ TORCH_LIBRARY_IMPL(c10d, CUDA, m) {
   C("allreduce_"); C("allgather_"); C("_allgather_base_"); C("broadcast_"); C("reduce_scatter_"); C("_reduce_scatter_base_");
   C("allgather_into_tensor_coalesced_"); C("barrier"); C("allreduce_coalesced_"); C("scatter_"); C("gather_");
 }
+// On a GPU these are single kernels, so the temporary tensors of their plain versions must not count.
+TORCH_LIBRARY_IMPL(bitsandbytes, CUDA, m) { C("quantize_4bit"); C("dequantize_4bit"); C("dequantize_blockwise"); }
 PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   m.def("begin", [](std::vector<int64_t> sizes, std::vector<int> numbers) {
     physical = numbers;
@@ -315,6 +345,9 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   m.def("get", [] { return current; });
   m.def("set", [](int d) { guard_impl.setDevice(Device(kCUDA, d)); });
   m.def("memory", [](int d) { return std::make_tuple(totals[d], allocated[d], reserved[d], peak[d], elsewhere(d)); });
+  m.def("bus_bytes", [] { return std::make_tuple(uploaded.load(), downloaded.load()); });
+  m.def("unawaited_copies", [] { return unawaited.load(); });
+  m.def("skip_products", [](bool skips) { skips_products = skips; });
   m.def("take", [](int d, int64_t b) { others[d] = b; });
   m.def("empty_cache", [] { std::lock_guard<std::mutex> g(mem_mutex); for (size_t d = 0; d < totals.size(); d++) if (reserved[d] != allocated[d]) { reserved[d] = allocated[d]; publish(d); } });
   m.def("reset_peak", [](int d) { peak[d] = reserved[d]; });
