@@ -153,7 +153,7 @@ def sent_by(model: AdaptedModel, records: Sequence[Example]) -> Sent:
     withholds_nothing = partial(patch.object, model, "is_token_layer", lambda _: False)
     write_adapter(model, initial_adapter(model.spec, RANK, 0), scaling=1.0)
     with withholds_nothing():
-        sketch = collect_sketch(model, records, PLAN, sketch_rank(RANK, GLOBAL_RANK), **options)
+        sketch = collect_sketch(model, records, PLAN, sketch_rank(RANK, GLOBAL_RANK), memory_batch=None, **options)
     start = {}
     for module in model.spec.modules:
         part = sketch.modules[module.name]
