@@ -97,6 +97,10 @@ class ModelConfig(Section):
     gradient_checkpointing: bool = False
     """Use gradient checkpointing: activations are recomputed in the backward pass, which saves memory and makes a
     step about a third slower."""
+    offload: Literal["auto", "none", "embedding", "optimizer", "blocks"] = "auto"
+    """CPU offloading: what stays in main memory, so that a small GPU trains a higher rank. `embedding`: an untied input
+    embedding. `optimizer`: also the adapter's master weights, gradients and optimizer state. `blocks`: also the frozen
+    blocks. `auto`: what `raflora probe` chose, and nothing without a probe."""
     keep_frozen: bool = False
     """Cache activations of the frozen layers: run the layers below the first adapted layer once per record and keep
     their outputs in memory. Training is several times faster if only the last layers are adapted."""
@@ -105,6 +109,11 @@ class ModelConfig(Section):
     untested and must be set explicitly. `auto`: `cuda` if it is available, otherwise `cpu`."""
     offline: bool = False
     """Offline mode: load the base model and the data without network access."""
+
+    @property
+    def offloads(self) -> bool:
+        """Whether anything stays in main memory. The agent resolves `auto` before the trainer loads the model."""
+        return self.offload not in ("auto", "none")
 
 
 class DataConfig(Section):

@@ -59,6 +59,8 @@ def test_a_wrong_gradient_fails_its_case(models: Path, monkeypatch: pytest.Monke
         ("whitening", "training.moment_sums", lambda _: {}),
         ("drift correction", "optim.drift_correction.core_drifts", lambda _: []),
         ("drift correction", "optim.drift_correction.DriftCorrection.undo", lambda _: None),
+        ("offloading in float32", "model.streamed_blocks._StreamedProduct.backward", lambda *_: (None, None, None)),
+        ("recipe 5 offloaded", "model.fused_core.weight_for", lambda factor, *_: factor.weight * 0),
         ("private step", "dp.per_sample_gradients.DenseGradient.dense", lambda self: self.values.mT),
         ("out of memory", "out_of_memory._OUT_OF_MEMORY_TEXTS", ()),
     ],

@@ -4,13 +4,13 @@ Each round has a new Trainer, whose scaler starts at 65,536 and skips one step f
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import structlog
 from transformers import TrainerCallback
 
-from raflora.worker.trainer.attributes import with_callback
+from raflora.worker.trainer.attributes import override_attributes, with_callback
 from raflora.worker.trainer.model.adapter import AdaptedModel
 
 log = structlog.get_logger()
@@ -43,7 +43,7 @@ def kept_loss_scale(trainer: Any, model: AdaptedModel) -> Iterator[None]:
     if model.scaler_state:
         scaler.load_state_dict(model.scaler_state)
     skipped = _SkippedSteps(scaler)
-    with with_callback(trainer, skipped):
+    with with_callback(trainer, skipped), _unscaling_on_host(scaler) if model.has_host_factors else nullcontext():
         yield
     model.scaler_state = scaler.state_dict()
     if skipped.count:
@@ -51,3 +51,13 @@ def kept_loss_scale(trainer: Any, model: AdaptedModel) -> Iterator[None]:
         log.warning(
             "steps overflowed in float16 and were skipped", skipped=skipped.count, steps=steps, loss_scale=skipped.scale
         )
+
+
+def _unscaling_on_host(scaler: Any) -> AbstractContextManager[None]:
+    """The scaler copies its scale to each gradient's device without waiting, which is only safe from the host."""
+    unscale = scaler._unscale_grads_
+
+    def from_host(optimizer: Any, inverse_scale: Any, found_inf: Any, allow_fp16: bool) -> Any:
+        return unscale(optimizer, inverse_scale.cpu(), found_inf.cpu(), allow_fp16)
+
+    return override_attributes(scaler, {"_unscale_grads_": from_host})

@@ -12,8 +12,7 @@ from torch import nn
 def evaluation_mode(model: nn.Module) -> Iterator[None]:
     """Put the model in evaluation mode without gradients within the context, then restore every layer's mode."""
     modes = [(module, module.training) for module in model.modules()]
-    # Use a trainable parameter's device, because frozen weights may be offloaded.
-    device = next(p.device for p in model.parameters() if p.requires_grad)
+    device = computing_device(model)
     dtype = computing_dtype(model)
     model.eval()
     try:
@@ -43,6 +42,11 @@ def adapters_off(model: nn.Module, *, with_saved: bool = False) -> Iterator[None
             each._disable_adapters = False
 
 
+def computing_device(model: nn.Module) -> torch.device:
+    """Return the device on which the model computes. Frozen or trainable weights may be offloaded to the CPU."""
+    return next((p.device for p in model.parameters() if p.device.type != "cpu"), torch.device("cpu"))
+
+
 def computing_dtype(model: nn.Module) -> torch.dtype:
     """Return the dtype of the frozen floating-point weights, if any, else of the trainable ones.
 
@@ -52,5 +56,5 @@ def computing_dtype(model: nn.Module) -> torch.dtype:
 
 
 def is_quantized(base: Any) -> bool:
-    """Return whether the weights are quantized, by the site or in the checkpoint. Quantized weights are never moved."""
+    """Return whether the weights are quantized, by the site or in the checkpoint. Only offloading moves them."""
     return bool(getattr(base, "is_quantized", False))

@@ -349,6 +349,8 @@ def _trainer_settings(plan: TrainingPlan, options: TrainingOptions) -> dict[str,
 
 
 def _arguments(model: AdaptedModel, **more: Any) -> Any:
+    if model.has_host_factors and model.dtype == torch.float16:
+        more["optim"] = "adamw_torch"  # the fused one would read the GPU's overflow flag before it has arrived
     return model.task.trainer_class.arguments_class(
         **more,
         chosen=model.device,

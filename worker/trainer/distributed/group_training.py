@@ -118,8 +118,8 @@ class GroupSteps:
             if parameter.grad is not None:
                 parameter.grad.copy_(place.view_as(parameter))
             elif bool(place.any()):
-                parameter.grad = place.view_as(parameter).to(parameter.dtype).clone()
-        return flat[-1].to(loss.dtype).clone()
+                parameter.grad = place.view_as(parameter).to(parameter, copy=True)
+        return flat[-1].to(loss, copy=True)
 
 
 @dataclass(frozen=True)

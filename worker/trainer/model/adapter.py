@@ -6,7 +6,7 @@
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,7 @@ from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.common.tasks import CUSTOM, task_spec
 from raflora.worker import peft_format
 from raflora.worker.config import ModelConfig
+from raflora.worker.offloading import OffloadedParts
 from raflora.worker.trainer.accelerator import avoid_quadratic_attention, limit_memory, warn_about_device
 from raflora.worker.trainer.distributed.fsdp import Sharding, check_shardable, shard_base
 from raflora.worker.trainer.model.base_model import (
@@ -37,6 +38,8 @@ from raflora.worker.trainer.model.base_model import (
 from raflora.worker.trainer.model.core import live_cores, put_core
 from raflora.worker.trainer.model.core_with_slice import Removable, add_cores, freeze_cores, set_drift, trained_cores
 from raflora.worker.trainer.model.digest_cache import remembered_digest
+from raflora.worker.trainer.model.host_factors import HostFactor
+from raflora.worker.trainer.model.placement import place_offloaded
 from raflora.worker.trainer.model.precision import overflows, with_gpu_dtype
 from raflora.worker.trainer.model.remainder import add_remainder
 from raflora.worker.trainer.model.targets import is_transposed, resolve_heads, resolve_targets
@@ -65,6 +68,7 @@ class LiveAdapter:
     task_name: str = CUSTOM
     lora_dropout: float = 0.0
     remainder: list[Removable] = field(default_factory=list)  # hooks that add the frozen rest of the full adapter
+    has_host_factors: bool = False  # see host_factors.py
 
     # These are cached because traversing a small model takes as long as a training step. PEFT's layers and module
     # copies stay the same objects for the lifetime of the adapter, although their contents may be replaced.
@@ -150,6 +154,11 @@ def load_model(
     the weights. Raises ModelError or InvalidRequest.
     """
     task_named(order.task)  # rejects an unknown task before anything is downloaded
+    if division is not None and config.offloads:
+        raise ModelError(
+            f'model.offload = "{config.offload}": a sharded base model is placed by FSDP or DeepSpeed; use their '
+            'offloading in the launch file, and set model.offload = "none"'
+        )
     folder = resolve_folder(config)
     digest = remembered_digest(folder, digest_cache, time.time()) if digest_cache else digest_of_weights(folder)
     device = device_of(config)
@@ -158,7 +167,11 @@ def load_model(
         set_current_gpu(device)
         limit_memory(device)
         avoid_quadratic_attention()
-    model = _adapted(with_gpu_dtype(config, folder, device, is_private=is_private), order, division, folder, digest)
+    parts = OffloadedParts.of(config.offload, is_private=is_private or order.trains_core)
+    if is_private and config.offload in ("optimizer", "blocks"):
+        log.info("the optimizer is not offloaded", why="a privacy budget clips each example's gradient on the GPU")
+    adapt = partial(_adapted, order=order, placement=division or parts, folder=folder, digest=digest)
+    model = adapt(with_gpu_dtype(config, folder, device, is_private=is_private))
     # A sharded model computes only together with the other processes.
     if device.type == "cpu" or model.dtype != torch.float16 or division or not overflows(model.live, device):
         return model
@@ -168,23 +181,23 @@ def load_model(
     log.warning("this model overflows in float16", computes_in=wider)
     del model
     free_memory()
-    return _adapted(config.model_copy(update={"dtype": wider}), order, division, folder, digest)
+    return adapt(config.model_copy(update={"dtype": wider}))
 
 
 def _adapted(
-    config: ModelConfig, order: ModelOrder, division: Sharding | None, folder: Path, digest: str
+    config: ModelConfig, order: ModelOrder, placement: Sharding | OffloadedParts, folder: Path, digest: str
 ) -> AdaptedModel:
     task = task_named(order.task, order.labels)
     device = device_of(config)
     is_vision_language = task_spec(order.task).is_vision_language
-    if division is not None and is_vision_language:
+    if isinstance(placement, Sharding) and is_vision_language:
         raise ModelError(
             "launch: a vision-language model cannot be sharded, because a process whose records have no image would "
             "not gather the vision tower; set launch.shard_base = false, and use model.quantization to save memory"
         )
     base = load_base(folder, config, order)
-    if division is not None:
-        check_shardable(base, division.group)
+    if isinstance(placement, Sharding):
+        check_shardable(base, placement.group)
     targets = resolve_targets(base, order)
     heads = resolve_heads(base, order.modules_to_save)
     torch.manual_seed(order.seed % (1 << 63))
@@ -209,8 +222,11 @@ def _adapted(
             "with some mixture-of-experts models"
         )
     _train_in_float32(live)
-    if division is not None:
-        shard_base(live, targets, device, division)
+    if isinstance(placement, Sharding):
+        shard_base(live, targets, device, placement)
+    elif config.offloads:
+        place_offloaded(base, adapted.layers.values(), device, placement)
+        adapted.has_host_factors = placement.factors
     elif not is_quantized(base):
         live.to(device)
     if order.trains_core:
@@ -286,15 +302,18 @@ def write_adapter(
     while model.remainder:
         model.remainder.pop().remove()
     freeze_cores(layers)
+    # One layer at a time, so that the next call also removes the hooks of one that ran out of memory.
     if has_extra_core:
         to = (model.device, computing_dtype(model.live))
-        model.remainder += add_cores(
-            layers, adapter.modules, remainder, adapter_name=name, to=to, is_token_layer=model.is_token_layer
-        )
+        for key, own in adapter.modules.items():
+            model.remainder += add_cores(
+                layers, {key: own}, remainder, adapter_name=name, to=to, is_token_layer=model.is_token_layer
+            )
         set_drift(layers, drift)
     elif remainder:
         dtype = computing_dtype(model.live)
-        model.remainder += add_remainder(layers, remainder, name, device=model.device, dtype=dtype)
+        for key, rest in remainder.items():
+            model.remainder += add_remainder(layers, {key: rest}, name, device=model.device, dtype=dtype)
 
 
 def add_reference(model: LiveAdapter, adapter: Adapter, *, scaling: float, remainder: Remainder) -> list[Any]:
@@ -434,10 +453,14 @@ def resize_adapter(model: LiveAdapter, rank: int, *, trains_core: bool) -> None:
     name = model.adapter_name
     config: Any = model.live.peft_config[name]
     where = torch.empty(0, device=model.device, dtype=computing_dtype(model.live))
+    model.rank = 0  # if memory runs out in between, the next adapter replaces all layers again
     for module in model.spec.modules:
         layer = model.layers[module.name]
         if trains_core:
             put_core(layer, module, rank, adapter_name=name, where=where)
+        elif model.has_host_factors:
+            layer.lora_A[name] = HostFactor(nn.Linear(module.in_features, rank, bias=False))
+            layer.lora_B[name] = HostFactor(nn.Linear(rank, module.out_features, bias=False))
         else:
             # Not on the device of the frozen weights, which may be offloaded to the CPU (fsdp_offload_params).
             layer.lora_A[name] = nn.Linear(module.in_features, rank, bias=False, device=model.device)

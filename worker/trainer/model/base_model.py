@@ -243,7 +243,7 @@ def not_under(keys: Iterable[str], modules: Sequence[str]) -> list[str]:
 
 
 def load_base(folder: Path, config: ModelConfig, order: ModelOrder) -> Any:
-    """Load the transformers model in `folder`. Quantized weights are placed on their device, others on the CPU.
+    """Load the transformers model in `folder`. It is on the CPU, unless it is quantized and not offloaded.
 
     Raises ModelError if the model cannot be loaded, or if weights would be initialized at random.
     """
@@ -329,6 +329,11 @@ def _check_quantization(base: Any, config: ModelConfig) -> None:
     if quantizer is not None and not quantizer.is_trainable:
         kind = quantizer.quantization_config.quant_method
         raise ModelError(f"{config.path}: cannot train on weights quantized with {kind}; use an unquantized copy")
+    if quantizer is not None and config.offloads and not getattr(base, "is_loaded_in_4bit", False):
+        raise ModelError(
+            f'model.offload = "{config.offload}": of quantized weights, only those of model.quantization = "4bit" can '
+            'be moved between devices; use that, or set model.offload = "none"'
+        )
 
 
 def _dtype_and_bits(folder: Path, config: ModelConfig, order: ModelOrder) -> dict[str, Any]:
@@ -336,7 +341,8 @@ def _dtype_and_bits(folder: Path, config: ModelConfig, order: ModelOrder) -> dic
     device = device_of(config)
     if config.dtype == "float16" and device.type == "cpu":
         raise ModelError(f"{config.path}: float16 cannot be trained on a CPU; use bfloat16, float32 or auto")
-    placed = {"device_map": {"": device}}  # quantized weights are loaded onto their final device and never moved
+    # Quantized weights are loaded onto their final device, unless the whole model may not fit there.
+    placed = {"device_map": {"": torch.device("cpu") if config.offloads else device}}
     if config.quantization == "none":
         return {"dtype": config.dtype, **(placed if _is_quantized_checkpoint(folder) else {})}
     try:

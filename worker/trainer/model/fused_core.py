@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from raflora.common.recipe.versions import Recipe
+from raflora.worker.trainer.model.host_factors import weight_for
 from raflora.worker.trainer.model.moment_sums import add_products
 
 
@@ -26,8 +27,8 @@ class FusedCore:
 
     def forward(self, layer: Any, active_adapter: str, x: torch.Tensor, result: torch.Tensor, **_: Any) -> Any:
         """Return result + s B A x + U (frozen + K) V x."""
-        factors = (layer.lora_A[active_adapter].weight, layer.lora_B[active_adapter].weight)
         dtype = self.into.dtype
+        factors = (weight_for(each[active_adapter], x.device, dtype) for each in (layer.lora_A, layer.lora_B))
         arguments = result.to(dtype), x.to(dtype), *factors, self.core, self, layer.scaling[active_adapter]
         return _Addition.apply(*arguments).to(result.dtype)  # type: ignore[no-untyped-call]
 

@@ -41,7 +41,7 @@ class _Batch:
 
     kind: MatrixKind
     parameters: Sequence[torch.Tensor]
-    velocity: torch.Tensor
+    velocity: torch.Tensor  # beside the parameters, which may be in main memory
 
 
 class AdapterMuon(TrainerCallback):
@@ -55,7 +55,7 @@ class AdapterMuon(TrainerCallback):
         self._scale = 0.0
 
     @torch.no_grad()
-    def on_pre_optimizer_step(self, args: TrainingArguments, state: TrainerState, *_: Any, **given: Any) -> None:  # noqa: ARG002
+    def on_pre_optimizer_step(self, args: TrainingArguments, state: TrainerState, *_: Any, **given: Any) -> None:
         """Take the step, and remove the gradients, so that the Trainer's optimizer skips these parameters."""
         plan = self._plan
         self._scale = self._scale or self._measurement.result()
@@ -65,7 +65,7 @@ class AdapterMuon(TrainerCallback):
             parameters = list(batch.parameters)
             if plan.weight_decay:
                 torch._foreach_mul_(parameters, 1 - rate * plan.weight_decay)
-            torch._foreach_sub_(parameters, list(self._directions(batch)), alpha=rate * step)
+            torch._foreach_sub_(parameters, list(self._directions(batch, args.device)), alpha=rate * step)
             for parameter in parameters:
                 parameter.grad = None
 
@@ -90,7 +90,7 @@ class AdapterMuon(TrainerCallback):
                 inputs, outputs = bases_of(layer) or (matrices[Role.LORA_A], matrices[Role.LORA_B])
                 yield LayerMomentum(trained, projected(inputs, recipe), projected(outputs.T, recipe))
 
-    def _directions(self, batch: _Batch) -> torch.Tensor:
+    def _directions(self, batch: _Batch, device: torch.device) -> torch.Tensor:
         """Return the orthogonalized Nesterov momentum, or zero where a gradient is missing or has overflowed."""
         momentum = self._plan.recipe.muon_momentum
         gradients = torch.stack([torch.zeros_like(p) if p.grad is None else p.grad for p in batch.parameters]).float()
@@ -100,8 +100,10 @@ class AdapterMuon(TrainerCallback):
         batch.velocity.mul_(momentum).add_(gradients)
         gradients.add_(batch.velocity, alpha=momentum).mul_(is_usable)
         is_tall = batch.kind.role is Role.LORA_B
+        if gradients.device.type == "cpu":  # offloaded factors leave the matrix products to the GPU
+            gradients = gradients.to(device)
         wide = orthogonalized(gradients.mT if is_tall else gradients, int(self._plan.recipe.orthogonalizations))
-        return wide.mT.contiguous() if is_tall else wide
+        return (wide.mT.contiguous() if is_tall else wide).to(batch.velocity.device)
 
 
 @contextmanager

@@ -86,6 +86,11 @@ def cases_for(device: torch.device) -> list[Case]:
     bits = ("4bit", "8bit") if find_spec("bitsandbytes") else ()
     precisions = {dtype: {"dtype": dtype} for dtype in ("float32", *halves)}
     precisions |= {quantization: {"quantization": quantization} for quantization in bits}
+    offloaded = {
+        name: {**settings, "offload": "blocks", "gradient_checkpointing": True}
+        for name, settings in precisions.items()
+        if name in ("float32", "float16", "4bit")
+    }
     return [
         Case("float32"),
         Case("classifier", order=CLASSIFIER),
@@ -98,6 +103,8 @@ def cases_for(device: torch.device) -> list[Case]:
         Case("drift correction", has_core=True, uses_muon=True, corrects_drift=True),
         *(Case(f"recipe 5 in {name}", precisions[name], has_core=True, uses_adapter_muon=True) for name in precisions),
         Case("checkpointing", {"gradient_checkpointing": True}, has_core=True),
+        *(Case(f"offloading in {name}", offloaded[name], has_core=True) for name in offloaded),
+        Case("recipe 5 offloaded", offloaded["float32"], has_core=True, uses_adapter_muon=True),
         Case("DP language model", noise=0.0),
         Case("DP classifier", order=CLASSIFIER, noise=0.0),
         Case("DP noise", noise=1.0),

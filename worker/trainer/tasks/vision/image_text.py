@@ -25,7 +25,7 @@ from raflora.worker.data.records.turns import IMAGE_MARK, PART_MARK, USER
 from raflora.worker.data.site.record_keys import image_text_digests
 from raflora.worker.data.site.summary import TextLengths
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.modes import evaluation_mode
+from raflora.worker.trainer.modes import computing_device, evaluation_mode
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.language.causal import (
     CausalLanguageModel,
@@ -175,7 +175,7 @@ class ImageTextPreparation(LanguagePreparation):
 
     def _try_forward_pass(self, example: Example) -> None:
         model = self._model
-        device = next(each.device for each in model.parameters() if each.requires_grad)  # others may be offloaded
+        device = computing_device(model)
         batch = self.collator([self._with_pixels(example)])
         try:
             with evaluation_mode(model):
