@@ -358,6 +358,8 @@ class DryRunDone:
     device: str
     memory_bytes: int  # total memory of the device
     per_rank: int = 0  # LoRA parameters
+    host_bytes: int = 0  # the peak of the trainer's main memory, if it offloads
+    host_memory_bytes: int = 0  # the machine's total
 
 
 @dataclass(frozen=True)

@@ -23,7 +23,8 @@ from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
 from raflora.worker.agent.guard import policy, validation
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.messages import HandshakeResult
-from raflora.worker.agent.profiling.measurement import FILE_NAME, Attempt, Probe, Quantization, write_probe
+from raflora.worker.agent.profiling.choice import quantizations_for
+from raflora.worker.agent.profiling.measurement import FILE_NAME, Attempt, Probe, write_probe
 from raflora.worker.agent.profiling.proposal import (
     MAX_LEVELS,
     CannotMeasure,
@@ -37,13 +38,11 @@ from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import WorkerConfig
 from raflora.worker.distributed.accelerate_file import apply_launch_options
 from raflora.worker.distributed.options import LaunchOptions
+from raflora.worker.offloading import SHARED_MEMORY, offloads_for
 from raflora.worker.trainer_protocol import DryRun, DryRunDone, ModelOrder
 
 MIN_STEPS = 3  # including two warm-up steps
 DEFAULT_MEMORY_SHARE = 0.9  # used if the coordinator does not report its own value
-# 4 bits come first, because 8-bit layers keep their inputs even with gradient checkpointing, and are slower.
-_QUANTIZATIONS: tuple[Quantization, ...] = ("none", "4bit", "8bit")
-_DP_QUANTIZATIONS: tuple[Quantization, ...] = ("none", "4bit")  # DP-SGD rejects 8-bit weights
 
 Choice = TypeVar("Choice")
 
@@ -81,10 +80,10 @@ async def probe(
 ) -> int:
     """Find the largest LoRA rank that fits this machine.
 
-    Measures training steps on synthetic examples, and proposes a rank, a micro-batch size and a quantization. The
-    result is written to probe.json in the worker's state_dir. A worker with rank = 0 takes its rank from that file,
-    and the measurements are sent to the coordinator when the worker joins. Stop the worker before probing. The exit
-    code is 1 if no rank fits.
+    Measures training steps on synthetic examples, and proposes a rank, a micro-batch size, a quantization and what to
+    offload to main memory. The result is written to probe.json in the worker's state_dir. A worker with rank = 0 takes
+    these from that file, and the measurements are sent to the coordinator when the worker joins. Stop the worker before
+    probing. The exit code is 1 if no rank fits.
     """
     address = () if coordinator is None else (f"coordinator.address={coordinator}",)
     # Apply the launch file's precision, checkpointing and micro-batch size, because training will use them.
@@ -139,7 +138,8 @@ def _search_space(
     batch_size = measuring.batch_size or handshake.batch_size
     if not batch_size:
         raise ConfigError("this version of the coordinator does not report its batch size; pass --batch-size N")
-    quantizations = _QUANTIZATIONS if settings.policy.privacy is None else _DP_QUANTIZATIONS
+    is_private = settings.policy.privacy is not None
+    quantizations = quantizations_for(is_private=is_private)
     return SearchSpace(
         levels=_levels(settings, handshake, measuring.levels),
         batch_size=_share_of_one_process(batch_size, asked.processes),
@@ -149,6 +149,7 @@ def _search_space(
             settings, "gradient_checkpointing", (False, True), settings.model.gradient_checkpointing
         ),
         memory_share=measuring.memory_share or handshake.memory_share or DEFAULT_MEMORY_SHARE,
+        offloads=offloads_for(settings.model.offload, is_private=is_private or handshake.trains_core),
     )
 
 
@@ -217,7 +218,7 @@ async def run_measurements(context: ProbeContext, space: SearchSpace, screen: Pr
     )
 
     async def measure(attempt: Attempt) -> DryRunDone:
-        chosen = {"quantization": attempt.quantization, "gradient_checkpointing": attempt.gradient_checkpointing}
+        chosen = attempt.model_dump(include={"quantization", "gradient_checkpointing", "offload"})
         tried = settings.model_copy(update={"model": settings.model.model_copy(update=chosen), "log_level": "warning"})
         request = DryRun(
             tried.model_dump_json(),
@@ -233,7 +234,8 @@ async def run_measurements(context: ProbeContext, space: SearchSpace, screen: Pr
         try:
             done = await context.trainer.dry_run(request, screen.moved)
         except TaskFailed as error:
-            screen.failed(attempt, str(error))
+            if error.word != SHARED_MEMORY:
+                screen.failed(attempt, str(error))
             raise CannotMeasure(error.word, str(error)) from None
         except TrainerDied as error:
             screen.failed(attempt, str(error))

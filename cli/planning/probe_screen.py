@@ -17,9 +17,18 @@ from raflora.cli.support.output import LiveScreen, open_table, stderr_console
 from raflora.common.tasks import Input, task_spec
 from raflora.common.text.formatting import human_bytes
 from raflora.worker.agent.messages import HandshakeResult
-from raflora.worker.agent.profiling.measurement import FILE_NAME, Attempt, Measurement, Probe, Proposal, setting_of
+from raflora.worker.agent.profiling.measurement import (
+    FILE_NAME,
+    Attempt,
+    Measurement,
+    Probe,
+    Proposal,
+    measured_like,
+    setting_of,
+)
 from raflora.worker.agent.profiling.proposal import SearchResult, SearchSpace
 from raflora.worker.config import WorkerConfig
+from raflora.worker.offloading import cost_of
 from raflora.worker.trainer_protocol import DryRunDone, ProgressMade
 
 
@@ -96,6 +105,8 @@ def name_of(attempt: Attempt) -> str:
     more: list[str] = [] if attempt.quantization == "none" else [attempt.quantization]
     if attempt.gradient_checkpointing:
         more.append("gradient checkpointing")
+    if attempt.offload != "none":
+        more.append(f"offload {attempt.offload}")
     return ", ".join([f"rank {attempt.lora_rank}", f"micro-batch {attempt.micro_batch}", *more])
 
 
@@ -179,6 +190,9 @@ def _advice(found: ProbeReport) -> Iterator[str]:
     else:
         more = f" plus {human_bytes(proposal.line.bytes_per_rank)} per rank{deviation}"
     yield f"proposal: {name_of(proposal)}; {human_bytes(proposal.line.base_bytes)}{more}"
+    if proposal.offload != "none":
+        host_bytes = max(m.host_bytes for m in measured_like(proposal, found.answer.measurements))
+        yield f"offloading: {cost_of(proposal.offload)}; the trainer used {human_bytes(host_bytes)} of main memory"
     launch = found.settings.launch
     if launch.is_group:
         share = f"{counted(found.space.batch_size, 'example')} per batch"
@@ -195,17 +209,19 @@ def _advice(found: ProbeReport) -> Iterator[str]:
 def _is_noise(found: ProbeReport, proposal: Proposal) -> bool:
     """Return whether the memory growth across all measured ranks is within the error of the linear fit."""
     line = proposal.line
-    ranks = [m.lora_rank for m in found.answer.measurements if setting_of(m) == setting_of(proposal)]
+    ranks = [m.lora_rank for m in measured_like(proposal, found.answer.measurements)]
     grown = line.bytes_per_rank * (max(ranks) - min(ranks)) if ranks else 0
     return grown <= line.deviation * line.peak_bytes(max(ranks, default=0))
 
 
 def _to_set(settings: WorkerConfig, proposal: Proposal) -> Iterator[str]:
+    if not settings.rank:  # the worker takes the whole proposal
+        return
     if proposal.quantization != settings.model.quantization:
         yield f'model.quantization = "{proposal.quantization}"'
     if proposal.gradient_checkpointing != settings.model.gradient_checkpointing:
         yield f"model.gradient_checkpointing = {str(proposal.gradient_checkpointing).lower()}"
-    if settings.rank and settings.rank != proposal.lora_rank:
+    if settings.rank != proposal.lora_rank:
         yield f"rank = 0 (or {proposal.lora_rank}); it is {settings.rank} now"
 
 

@@ -280,3 +280,14 @@ def test_a_rank_that_fits_with_muon_is_not_used_with_adamw(tmp_path: Path) -> No
     write_probe(config.state_dir, probe.model_copy(update={"uses_adapter_muon": True, "task": "dpo"}))
     with pytest.raises(ConfigError, match=r"home.*raflora probe"):
         apply_probe(worker(tmp_path), replace(muon, model=replace(MODEL, task="dpo")))
+
+
+def test_a_worker_takes_what_its_settings_leave_to_the_probe(tmp_path: Path) -> None:
+    chosen = {"quantization": "4bit", "gradient_checkpointing": True, "offload": "blocks"}
+    probed(tmp_path, proposal=PROPOSAL.model_copy(update=chosen))
+    assert apply_probe(worker(tmp_path), HANDSHAKE).config.model.model_dump(include=set(chosen)) == chosen
+    assert apply_probe(worker(tmp_path, rank=8), HANDSHAKE).config.model == ModelConfig(path="base")
+    quantized = ModelConfig(path="base", quantization="4bit", gradient_checkpointing=True)
+    assert apply_probe(worker(tmp_path, rank=8, model=quantized), HANDSHAKE).config.model.offload == "blocks"
+    with pytest.raises(ConfigError, match="offload = blocks, and the settings say none"):
+        check_rank(worker(tmp_path, model=ModelConfig(path="base", offload="none")))

@@ -55,6 +55,13 @@ def warn_about_device(wanted: str, device: torch.device) -> None:
         )
 
 
+def shares_memory(device: torch.device) -> bool:
+    """Return whether the device computes in the host's memory, as a CPU, a Jetson and Apple's GPUs do."""
+    if device.type in ("cpu", "mps"):
+        return True
+    return bool(getattr(torch.get_device_module(device).get_device_properties(device), "is_integrated", False))
+
+
 def limit_memory(device: torch.device) -> None:
     """Make torch raise an out-of-memory error on GPUs whose driver would not.
 

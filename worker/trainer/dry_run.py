@@ -5,6 +5,7 @@ the trained values are discarded.
 """
 
 import ctypes
+import resource
 import statistics
 import sys
 import time
@@ -15,7 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from raflora.common.errors import InvalidRequest
+from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.lora.adapter import Factors, initial_adapter, slice_adapter
 from raflora.common.lora.core_matrix import initial_cores
 from raflora.common.lora.training_plan import TrainingPlan
@@ -23,8 +24,11 @@ from raflora.common.recipe.versions import WITH_ADAPTER_MUON
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import WorkerConfig
 from raflora.worker.data.loading import Example
+from raflora.worker.offloading import SHARED_MEMORY
+from raflora.worker.trainer.accelerator import shares_memory
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter
+from raflora.worker.trainer.model.base_model import device_of
 from raflora.worker.trainer.out_of_memory import free_memory
 from raflora.worker.trainer.tasks.task import Collator, longest_input, num_embeddings, tokenizer_in
 from raflora.worker.trainer.training import Report, TrainingOptions, train
@@ -38,6 +42,12 @@ _CLEAR_REFS = Path("/proc/self/clear_refs")
 _RESET_PEAK = "5"  # resets the peak resident memory to the current value; see proc(5)
 
 
+class SharedMemory(RafloraError):
+    """Offloading would free nothing on this device, so it is not measured."""
+
+    reason = SHARED_MEMORY
+
+
 @dataclass(frozen=True)
 class DryRunSetup:
     """A base model with LoRA layers, and one example of the maximum input length."""
@@ -47,6 +57,7 @@ class DryRunSetup:
     example: Example
     clip: float = 0.0  # the site's DP-SGD clipping norm (DP-SGD steps cost more); 0: no DP-SGD
     personalizes_with_adamw: bool = False
+    offloads: bool = False
 
 
 @dataclass(frozen=True)
@@ -55,15 +66,20 @@ class StepCost:
 
     peak_bytes: int
     seconds: float
+    host_bytes: int = 0  # the peak of main memory, if the model is offloaded
 
 
 def load_dry_run_setup(config: WorkerConfig, order: ModelOrder) -> DryRunSetup:
-    """Load the base model as for training, without any data. Raises ModelError."""
+    """Load the base model as for training, without any data. Raises ModelError or SharedMemory."""
+    if config.model.offloads and shares_memory(device := device_of(config.model)):
+        raise SharedMemory(f'{device} computes in main memory, so offloading frees nothing; set model.offload = "auto"')
     model = load_model(config.model, order, is_private=config.policy.privacy is not None)
     preparation = model.task.prepare(model.folder, model.base, model.labels, config.data)
     clip = config.policy.privacy.clip if config.policy.privacy is not None else 0.0
     example = longest_example(model, config.data.max_length, preparation)
-    setup = DryRunSetup(model, preparation.collator, example, clip, config.personalizes_with_adamw(order.task))
+    setup = DryRunSetup(
+        model, preparation.collator, example, clip, config.personalizes_with_adamw(order.task), config.model.offloads
+    )
     # Keep the one-time costs of a process's first step (imports, kernels) out of the measurements.
     _train(setup, DryRun("", order, lora_rank=model.rank, micro_batch=1, steps=1), _ignore)
     return setup
@@ -90,9 +106,13 @@ def measure(setup: DryRunSetup, run: DryRun, report: Report) -> StepCost:
         report(step, total_steps, train_loss)
 
     memory = _PeakMemory(setup.model.device)
+    host = _PeakMemory(torch.device("cpu")) if setup.offloads else None
     examples = _train(setup, run, note)
     seconds = statistics.median(np.diff(ends[WARM_UP_STEPS - 1 :]).tolist())
-    return StepCost(memory.peak_bytes() + _personalization_bytes(setup, run), seconds * run.micro_batch / examples)
+    later = _personalization_bytes(setup, run)
+    on_host = later * setup.model.has_host_factors
+    host_bytes = host.peak_bytes() + on_host if host else 0
+    return StepCost(memory.peak_bytes() + later - on_host, seconds * run.micro_batch / examples, host_bytes)
 
 
 def put_adapter(model: AdaptedModel, rank: int, frozen_ranks: int = 0, *, has_extra_core: bool = False) -> None:
@@ -204,7 +224,8 @@ def _resident_peak_bytes() -> int:
         lines = _STATUS.read_text(encoding="ascii", errors="replace").splitlines()
         kibibytes = next(line.split()[1] for line in lines if line.startswith("VmHWM:"))
     except (OSError, StopIteration):
-        raise InvalidRequest("dry run: measuring memory without a GPU needs /proc, which is not available") from None
+        # As on macOS, which counts in bytes. This peak covers the lifetime of the process, so it is never too low.
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else _KIBI)
     return int(kibibytes) * _KIBI
 
 

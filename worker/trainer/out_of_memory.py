@@ -87,7 +87,7 @@ def load_within_memory(load: Callable[[], Result], *, lora_rank: int, device: st
     raise OutOfMemory(
         f"the base model with LoRA of rank {lora_rank} does not fit into the memory of {device}{_memory_of(device)}; "
         'set model.quantization = "4bit", model.dtype = "bfloat16", or a smaller rank, '
-        "or stop other processes that use this memory; `raflora probe` measures what fits"
+        "or stop other processes that use this memory; `raflora probe` measures what fits, also with offloading"
     )
 
 
@@ -123,7 +123,7 @@ def _out_of_memory_message(doing: str, device: str) -> str:
     return (
         f"{doing}: even one example at a time does not fit into the memory of {device}{_memory_of(device)}; "
         'set a smaller rank, model.quantization = "4bit", model.gradient_checkpointing = true or '
-        "a smaller data.max_length; `raflora probe` measures what fits"
+        "a smaller data.max_length; `raflora probe` measures what fits, also with offloading to main memory"
     )
 
 

@@ -52,7 +52,7 @@ from raflora.worker.trainer.hub_code import refuse_hub_code
 from raflora.worker.trainer.measuring.unchanged_update import warn_if_unchanged
 from raflora.worker.trainer.model.task_files import locate_reference, read_drift, read_remainder, read_slice
 from raflora.worker.trainer.out_of_memory import MicroBatch, free_memory, is_out_of_memory, load_within_memory
-from raflora.worker.trainer.progress import Progress, SendAnswer, Stopped, memory_bytes
+from raflora.worker.trainer.progress import Progress, SendAnswer, Stopped, host_memory_bytes, memory_bytes
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import (
     MAX_LINE_BYTES,
@@ -379,6 +379,8 @@ class _Trainer:
             device=str(setup.model.device),
             memory_bytes=memory_bytes(setup.model.device),
             per_rank=setup.model.spec.per_rank,
+            host_bytes=step.host_bytes,
+            host_memory_bytes=host_memory_bytes(),
         )
 
     def _train(self, request: Train) -> Trained:

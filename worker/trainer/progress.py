@@ -60,6 +60,11 @@ def memory_bytes(device: "torch.device") -> int:
         if device.type == "mps":
             return int(torch.mps.recommended_max_memory())
         return int(torch.get_device_module(device).get_device_properties(device).total_memory)
+    return host_memory_bytes()
+
+
+def host_memory_bytes() -> int:
+    """Return the machine's total main memory."""
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 

@@ -18,7 +18,8 @@ from raflora.common.settings import Section
 from raflora.common.system.durable import write_durably
 from raflora.common.validation import format_errors
 from raflora.worker.agent.messages import HandshakeResult, MemoryMeasurement
-from raflora.worker.config import WorkerConfig
+from raflora.worker.config import ModelConfig, WorkerConfig
+from raflora.worker.offloading import Offload
 from raflora.worker.trainer_protocol import Loaded
 
 FILE_NAME = "probe.json"
@@ -41,6 +42,8 @@ class Attempt(Section):
     """The quantization of the base model."""
     gradient_checkpointing: bool = False
     """Whether gradient checkpointing was enabled."""
+    offload: Offload = "none"
+    """What stayed in main memory."""
 
 
 class Measurement(Attempt):
@@ -50,6 +53,8 @@ class Measurement(Attempt):
     """Peak memory: reserved by torch on a GPU, or the resident memory of the process on a CPU."""
     seconds_per_step: float = Field(gt=0)
     """The median step time, after warm-up."""
+    host_bytes: int = Field(default=0, ge=0)
+    """The trainer's peak of main memory, if anything was offloaded."""
 
     @property
     def examples_per_second(self) -> float:
@@ -145,7 +150,7 @@ class Probe(Section):
         wanted = self.proposal
         if wanted is None:
             return 0.0
-        alike = sorted((m for m in self.measurements if setting_of(m) == setting_of(wanted)), key=lambda m: m.lora_rank)
+        alike = sorted(measured_like(wanted, self.measurements), key=lambda m: m.lora_rank)
         larger = [m for m in alike if m.lora_rank >= rank]
         return (larger[0] if larger else alike[-1]).examples_per_second if alike else 0.0
 
@@ -189,9 +194,17 @@ class ResolvedConfig:
         return ResolvedConfig(self.config, None)
 
 
-def setting_of(attempt: Attempt) -> tuple[int, str, bool]:
+def setting_of(attempt: Attempt) -> tuple[int, str, bool, str]:
     """Return a dry run's configuration without the rank."""
-    return attempt.micro_batch, attempt.quantization, attempt.gradient_checkpointing
+    return attempt.micro_batch, attempt.quantization, attempt.gradient_checkpointing, attempt.offload
+
+
+def measured_like(proposal: Attempt, measurements: Sequence[Measurement]) -> list[Measurement]:
+    """Return the measurements of a proposal's setting. If its micro-batch was predicted, those of single examples."""
+    for wanted in (proposal, proposal.model_copy(update={"micro_batch": 1})):
+        if alike := [m for m in measurements if setting_of(m) == setting_of(wanted)]:
+            return alike
+    return []
 
 
 def fit_memory(measurements: Sequence[Measurement]) -> MemoryFit:
@@ -256,7 +269,7 @@ def check_rank(config: WorkerConfig) -> None:
 
 
 def apply_probe(config: WorkerConfig, handshake: HandshakeResult) -> ResolvedConfig:
-    """Apply the probe's proposal to the settings: fill in an unset rank and cap the micro-batch size.
+    """Apply the probe's proposal to the settings: fill in what they leave open, and cap the micro-batch size.
 
     A probe made for other settings or another federation is ignored with a warning, or raises ConfigError if the rank
     depends on it. A core-only federation always uses its global rank.
@@ -287,8 +300,16 @@ def apply_probe(config: WorkerConfig, handshake: HandshakeResult) -> ResolvedCon
     found = {
         "rank": config.rank or min(probe.proposal.lora_rank, config.policy.max_rank),
         "batch_size": min(config.batch_size or micro_batch, micro_batch),
+        "model": _proposed_model(config, probe.proposal),
     }
     return ResolvedConfig(config.model_copy(update=found), probe, takes_proposal=not config.rank)
+
+
+def _proposed_model(config: WorkerConfig, proposal: Proposal) -> ModelConfig:
+    """Fill in what the site has left to the probe. A site with its own rank also keeps its precision."""
+    open_keys = set() if config.rank else {"quantization", "gradient_checkpointing"} - config.model.model_fields_set
+    open_keys |= {"offload"} if config.model.offload == "auto" else set()
+    return config.model.model_copy(update={key: getattr(proposal, key) for key in open_keys})
 
 
 def _settings_mismatch(probe: Probe, config: WorkerConfig) -> str:
@@ -296,9 +317,11 @@ def _settings_mismatch(probe: Probe, config: WorkerConfig) -> str:
     found = probe.proposal
     if found is None:
         return "the last probe found nothing that fits this machine"
+    model = _proposed_model(config, found)
     here: dict[str, tuple[object, object]] = {
-        "model.quantization": (found.quantization, config.model.quantization),
-        "model.gradient_checkpointing": (found.gradient_checkpointing, config.model.gradient_checkpointing),
+        "model.quantization": (found.quantization, model.quantization),
+        "model.gradient_checkpointing": (found.gradient_checkpointing, model.gradient_checkpointing),
+        "model.offload": (found.offload, model.offload),
         "model.dtype": (probe.dtype, config.model.dtype),
         "data.max_length": (probe.max_length, config.data.max_length),
     }

@@ -1,16 +1,15 @@
-"""The search for the rank, micro-batch size, quantization and gradient checkpointing that fit a machine.
+"""The search for the rank, micro-batch size, quantization, gradient checkpointing and offloading that fit a machine.
 
 The measuring function is an argument, so this module does not access devices, processes or files.
 
-Options that cost only time are traded for rank first: a smaller micro-batch (with gradient accumulation to the same
-batch size), then gradient checkpointing. Quantization changes the base model's outputs, so it is tried only if nothing
-fits without it.
+Each setting is tried with one example at a time, in the order of choice.py. The micro-batch then grows while it fits.
 """
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from raflora.common.errors import ConfigError, RafloraError
+from raflora.worker.agent.profiling.choice import MemorySetting, best_setting, next_setting, settings_by_cost
 from raflora.worker.agent.profiling.measurement import (
     Attempt,
     Failure,
@@ -21,10 +20,13 @@ from raflora.worker.agent.profiling.measurement import (
     fit_memory,
     setting_of,
 )
+from raflora.worker.offloading import SHARED_MEMORY, Offload
 from raflora.worker.trainer_protocol import DryRunDone
 
 MAX_LEVELS = 16
 _DEFAULT_LEVELS = 5
+_HOST_SHARE = 0.8  # of main memory, for an offloading trainer; the agent and the system need the rest
+_SLOW_SECONDS = 0.5  # per example; a CPU would then measure the larger micro-batches for minutes
 # Failure reasons that mean the configuration was too large. Any other reason means that it cannot run at all.
 _SHORT_OF_MEMORY = frozenset({"out_of_memory", "trainer_died"})
 
@@ -52,6 +54,7 @@ class SearchSpace:
     quantizations: tuple[Quantization, ...]  # in the order in which they are tried
     checkpointings: tuple[bool, ...]  # in the order in which they are tried
     memory_share: float
+    offloads: tuple[Offload, ...] = ("none",)  # in the order in which they are tried
 
 
 @dataclass(frozen=True)
@@ -72,23 +75,14 @@ async def propose(space: SearchSpace, measure: Measure) -> SearchResult:
     layers are too narrow for every rank level.
     """
     search = _Search(space, measure)
-    best = None
-    rank = 0
-    for quantization in space.quantizations:
-        for is_checkpointed in space.checkpointings:
-            setting = _Setting(quantization, is_checkpointed)
-            found = await search.largest_rank(setting)
-            if found > rank:
-                best = setting
-                rank = found
-            if rank == search.levels[-1]:
-                break
-        if rank:
-            break
+    ranks: dict[MemorySetting, int] = {}
+    while setting := next_setting(search.settings, ranks, search.levels[-1]):
+        ranks[setting] = await search.largest_rank(setting)
     proposal = None
-    if best is not None:
-        micro_batch = await search.largest_micro_batch(best, rank)
-        proposal = await search.proposal(best, rank, micro_batch)
+    if best := best_setting(ranks):
+        rank = ranks[best]
+        proposal = await search.predicted_proposal(best, rank)
+        proposal = proposal or await search.proposal(best, rank, await search.largest_micro_batch(best, rank))
     return SearchResult(search.first, search.levels, tuple(search.measurements), tuple(search.failures), proposal)
 
 
@@ -104,20 +98,6 @@ def micro_batches(batch_size: int, memory_batch: int | None) -> tuple[int, ...]:
     return tuple(size for power in range(most.bit_length()) if batch_size % (size := 1 << power) == 0 and size <= most)
 
 
-@dataclass(frozen=True)
-class _Setting:
-    quantization: Quantization
-    gradient_checkpointing: bool
-
-    def at(self, lora_rank: int, micro_batch: int) -> Attempt:
-        return Attempt(
-            lora_rank=lora_rank,
-            micro_batch=micro_batch,
-            quantization=self.quantization,
-            gradient_checkpointing=self.gradient_checkpointing,
-        )
-
-
 @dataclass
 class _Search:
     """The state of a search. It skips dry runs that were already made or that earlier ones show cannot fit."""
@@ -127,6 +107,14 @@ class _Search:
     measurements: list[Measurement] = field(default_factory=list)
     failures: list[Failure] = field(default_factory=list)
     first: DryRunDone | None = None
+    shares_memory: bool = False  # the trainer has said that offloading frees nothing here
+
+    @property
+    def settings(self) -> list[MemorySetting]:
+        """The settings that may help on this machine, by cost."""
+        space = self.space
+        offloads = space.offloads[:1] if self.shares_memory else space.offloads
+        return settings_by_cost(space.quantizations, space.checkpointings, offloads)
 
     @property
     def levels(self) -> tuple[int, ...]:
@@ -139,7 +127,7 @@ class _Search:
             raise ConfigError(f"levels {list(levels)}: the adapted layers take at most rank {self.first.largest_rank}")
         return wide_enough
 
-    async def largest_rank(self, setting: _Setting) -> int:
+    async def largest_rank(self, setting: MemorySetting) -> int:
         """Return the largest rank level that fits with a micro-batch of 1, or 0 if none does."""
         if not self.fits(await self.taken(setting.at(self.levels[0], 1))):
             return 0
@@ -154,7 +142,7 @@ class _Search:
                 line = fit_memory(self.alike(setting.at(level, 1)))
         return self.levels[0]
 
-    async def largest_micro_batch(self, setting: _Setting, rank: int) -> int:
+    async def largest_micro_batch(self, setting: MemorySetting, rank: int) -> int:
         """Return the largest micro-batch size that fits at this rank."""
         before: list[Measurement] = []
         for size in micro_batches(self.space.batch_size, self.space.memory_batch):
@@ -170,7 +158,27 @@ class _Search:
             before.append(taken)
         return before[-1].micro_batch if before else 1
 
-    async def proposal(self, setting: _Setting, rank: int, micro_batch: int) -> Proposal | None:
+    async def predicted_proposal(self, setting: MemorySetting, rank: int) -> Proposal | None:
+        """On a slow CPU, propose the largest micro-batch unmeasured, if twice its predicted activations would fit."""
+        size = micro_batches(self.space.batch_size, self.space.memory_batch)[-1]
+        one = await self.taken(setting.at(rank, 1))
+        is_cpu = self.first is not None and self.first.device == "cpu"
+        if not is_cpu or size <= 2 or one is None or one.seconds_per_step < _SLOW_SECONDS or len(self.alike(one)) < 2:
+            return None
+        two = await self.taken(setting.at(rank, 2))
+        if two is None:
+            return None
+        more = max(0, two.peak_bytes - one.peak_bytes) * (size - 1)
+        if one.peak_bytes + 2 * more > self.limit_bytes:
+            return None
+        line = fit_memory(self.alike(one))
+        return Proposal(
+            **setting.at(rank, size).model_dump(),
+            examples_per_second=one.examples_per_second,
+            line=line.model_copy(update={"base_bytes": line.base_bytes + more}),
+        )
+
+    async def proposal(self, setting: MemorySetting, rank: int, micro_batch: int) -> Proposal | None:
         """Build the proposal, fitting memory to all levels up to `rank`, or to half of it if it is the only level."""
         for level in self.levels:
             if level < rank:
@@ -201,10 +209,18 @@ class _Search:
         except CannotMeasure as error:
             if is_first and error.word not in _SHORT_OF_MEMORY:
                 raise
-            self.failures.append(Failure(**attempt.model_dump(), reason=error.word, message=str(error)))
+            if error.word == SHARED_MEMORY:
+                self.shares_memory = True
+            else:
+                self.failures.append(Failure(**attempt.model_dump(), reason=error.word, message=str(error)))
             return None
         self.first = self.first or done
-        taken = Measurement(**attempt.model_dump(), peak_bytes=done.peak_bytes, seconds_per_step=done.seconds_per_step)
+        taken = Measurement(
+            **attempt.model_dump(),
+            peak_bytes=done.peak_bytes,
+            seconds_per_step=done.seconds_per_step,
+            host_bytes=done.host_bytes,
+        )
         self.measurements.append(taken)
         return taken
 
@@ -213,8 +229,11 @@ class _Search:
         return [m for m in self.measurements if setting_of(m) == setting_of(attempt)]
 
     def fits(self, taken: Measurement | None) -> bool:
-        """Return whether a measurement is within the memory limit."""
-        return taken is not None and taken.peak_bytes <= self.limit_bytes
+        """Return whether a measurement is within the limits of the device's memory and of main memory."""
+        if taken is None or self.first is None:
+            return False
+        host_limit = self.first.host_memory_bytes * _HOST_SHARE
+        return taken.peak_bytes <= self.limit_bytes and taken.host_bytes <= host_limit
 
     @property
     def limit_bytes(self) -> int:
