@@ -9,7 +9,7 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check 
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup programs check test search test-and-search nightly slow-tests demo bench bench-rivals bench-worker bench-tasks bench-round load load-growth soak picture rank-collapse theorem proto docs site sbom compose-test clean fuzz kills takeovers hunt flips histories test-deepspeed test-stand-in-gpu test-versions test-rivals
+.PHONY: help setup programs check test search test-and-search nightly slow-tests demo bench bench-rivals bench-worker bench-tasks bench-round bench-memory load load-growth soak picture rank-collapse theorem proto docs site sbom compose-test clean fuzz kills takeovers hunt flips histories test-deepspeed test-stand-in-gpu test-versions test-rivals
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -90,6 +90,11 @@ test-stand-in-gpu: setup  ## tests/gpu on two emulated GPUs (needs g++), about t
 	$(BIN)/python tests/stand_in_gpu/build.py
 	memory=$$(mktemp) && trap "rm -f $$memory" EXIT && STAND_IN_MEMORY=$$memory STAND_IN_GPUS=16000,8000 OMP_NUM_THREADS=1 \
 	  PYTHONPATH=$(CURDIR)/tests/stand_in_gpu/site $(BIN)/python -m pytest -n 0 -m gpu tests/gpu $(PYTEST)
+
+bench-memory: setup  ## GPU memory with offloading, on an emulated GPU (needs g++), compared with `raflora plan`
+	$(BIN)/python tests/stand_in_gpu/build.py
+	STAND_IN_GPUS=16000 PYTHONPATH=$(CURDIR)/tests/stand_in_gpu/site \
+	  $(BIN)/python -m benchmarks.gpu_memory --out docs/results/gpu-memory.csv
 
 demo: setup  ## a real federation of five workers on this machine, a minute or two
 	$(BIN)/raflora demo

@@ -27,6 +27,7 @@
     bleu.py            BLEU of a simulated federation on E2E
     own_voice.py       whether each site gets its own sign-off from the shared adapter
     large_model.py     what a rank-4 site needs for a 3B or 8B model
+    gpu_memory.py      GPU memory with offloading, compared with `raflora plan`      make bench-memory
     theorem/           a numerical check of the paper's Theorem 4.4                  make theorem
     *_picture.py       plots for the documentation                                   make picture
     page_tables.py     the layout of the generated tables in README.md

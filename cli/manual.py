@@ -32,6 +32,7 @@ _TOPICS = {
     "evaluation#best-checkpoint-and-early-stopping": "best-adapter checkpoint checkpoints early-stopping",
     "failover": "high-availability leader-election standby",
     "gpu-memory": "fitting-the-gpu oom out-of-memory",
+    "gpu-memory#cpu-offloading": "offload offloading",
     "gpu-memory#gradient-accumulation-and-gradient-checkpointing": "gradient-accumulation gradient-checkpointing",
     "gpu-memory#qlora-and-precision": "4-bit mixed-precision qlora quantization",
     "gpu-sharing": "several-federations",

@@ -325,6 +325,12 @@ def _download_bytes(inputs: PlanInputs, rank: int) -> int:
     return patch or _slice_bytes(inputs, rank) + _remainder_bytes(inputs, rank)
 
 
+def footprint_at(inputs: PlanInputs, rank: int, setting: StepSetting) -> Footprint:
+    """Return the footprint of a site of this rank, with the frozen directions that it gets."""
+    frozen_ranks = inputs.config.adapter.global_rank - rank if _remainder_bytes(inputs, rank) else 0
+    return footprint_of(inputs.spec, rank, inputs.base, setting, frozen_ranks=frozen_ranks)
+
+
 def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> LevelPlan:
     """Plan one rank. `cohort_bytes` is the concurrent (download, upload) traffic on the coordinator's link."""
     spec = inputs.trained_spec
@@ -333,14 +339,11 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
     remainder_bytes = _remainder_bytes(inputs, rank)
     update_spec = trained_spec(inputs.spec, rank, inputs.setting)
     update_bytes = _update_bytes(inputs, rank)
-    frozen_ranks = inputs.config.adapter.global_rank - rank if remainder_bytes else 0
     replica, patch = _replica_and_patch_bytes(inputs)
     links = inputs.links
     (all_down, all_up) = cohort_bytes
-    step, one_by_one = (
-        footprint_of(inputs.spec, rank, inputs.base, setting, frozen_ranks=frozen_ranks)
-        for setting in (inputs.setting, replace(inputs.setting, micro_batch=1))
-    )
+    step = footprint_at(inputs, rank, inputs.setting)
+    one_by_one = footprint_at(inputs, rank, replace(inputs.setting, micro_batch=1))
     measured = [site.profile.measured for site in sites if site.profile.measured is not None]
     memories = [site.profile.memory_bytes for site in sites if site.profile.memory_bytes]
     return LevelPlan(

@@ -12,6 +12,8 @@ from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import AdapterSpec, count_parameters
 from raflora.common.lora.core_matrix import update_spec
 from raflora.common.modes import TrainedParts
+from raflora.worker.hardware import HOST_RESERVE_BYTES
+from raflora.worker.offloading import OffloadedParts
 
 FLOAT32_BYTES = 4  # per trained parameter: factors, gradients and both Adam moments are float32
 ADAM_MOMENTS = 2
@@ -19,6 +21,8 @@ DTYPE_BYTES: Mapping[str, int] = {"float32": 4, "bfloat16": 2, "float16": 2}
 # Bytes per weight of a linear layer quantized by bitsandbytes. At 4 bits, every 64 weights share a one-byte scale, and
 # every 256 scales share a float32 (double quantization).
 QUANTIZED_BYTES: Mapping[str, float] = {"8bit": 1.0, "4bit": 0.5 + 1 / 64 + FLOAT32_BYTES / (64 * 256)}
+_STREAMED_BYTES: Mapping[str, float] = {"4bit": 0.5}  # per weight of an offloaded block; its scales stay on the GPU
+_ADAPTER_COPIES = 3
 FRAMEWORK_BYTES = 600 << 20  # the CUDA context, library kernels and workspaces; an order-of-magnitude estimate
 
 # For its backward pass, a transformer layer saves the float32 inputs of its two norms, and about one value for each
@@ -77,6 +81,7 @@ class StepSetting:
     extra_core_rank: int = 0  # the rank of the core matrix that is trained along with the factors; 0 if there is none
     is_private: bool = False  # gradients are computed per example
     uses_adapter_muon: bool = False  # it has one moment in place of two, except with `is_private`
+    offload: str = "none"  # as in the worker's settings
 
     @property
     def trained_parts(self) -> TrainedParts:
@@ -96,6 +101,8 @@ class Footprint:
     is_base_exact: bool
     remainder_bytes: int = 0  # exact: directions that are used but not trained, in the base model's dtype
     example_gradient_bytes: int = 0  # estimated: the per-example gradients of differential privacy
+    offloaded_bytes: int = 0  # estimated: how much less of the above is on the GPU
+    host_bytes: int = 0  # estimated: the main memory that a trainer needs for that; 0 without offloading
 
     @property
     def trained_bytes(self) -> int:
@@ -113,7 +120,8 @@ class Footprint:
         if not self.is_known:
             return 0
         step_bytes = self.activation_bytes + self.example_gradient_bytes
-        return self.trained_bytes + self.remainder_bytes + self.base_bytes + step_bytes + FRAMEWORK_BYTES
+        held_bytes = self.trained_bytes + self.remainder_bytes + self.base_bytes - self.offloaded_bytes
+        return held_bytes + step_bytes + FRAMEWORK_BYTES
 
 
 def footprint_of(
@@ -135,7 +143,7 @@ def _footprint(spec: AdapterSpec, rank: int, base: BaseFacts, setting: StepSetti
     full_spec = trained_spec(spec, rank, setting)
     trained = count_trained_parameters(full_spec, rank, freezes_lora_A=setting.freezes_lora_A)
     by_muon = trained - count_parameters(spec, 0) if setting.uses_adapter_muon and not setting.is_private else 0
-    return Footprint(
+    found = Footprint(
         factors_bytes=FLOAT32_BYTES * count_parameters(full_spec, rank),
         gradient_bytes=FLOAT32_BYTES * trained,
         adam_bytes=FLOAT32_BYTES * (by_muon + ADAM_MOMENTS * (trained - by_muon)),
@@ -145,6 +153,26 @@ def _footprint(spec: AdapterSpec, rank: int, base: BaseFacts, setting: StepSetti
         is_base_exact=setting.quantization == "none",
         example_gradient_bytes=FLOAT32_BYTES * trained * setting.micro_batch * setting.is_private,
     )
+    parts = OffloadedParts.of(setting.offload, is_private=setting.is_private or setting.trains_core)
+    if parts == OffloadedParts() or not found.is_known:
+        return found
+    values = count_lora_parameters(spec, rank)
+    on_host, copied = _offloaded_bytes(values, base, setting, parts)
+    # The whole base model is loaded in main memory first. Later, a round's files hold the adapter a few times.
+    needed = max(found.base_bytes, on_host + _ADAPTER_COPIES * FLOAT32_BYTES * values)
+    return replace(found, offloaded_bytes=on_host - copied, host_bytes=needed + HOST_RESERVE_BYTES)
+
+
+def _offloaded_bytes(values: int, base: BaseFacts, setting: StepSetting, parts: OffloadedParts) -> tuple[int, int]:
+    """Return what stays in main memory, and how much of it the GPU holds as a copy. `values` are the factors'."""
+    each = DTYPE_BYTES[setting.dtype]
+    embedding = base.vocabulary * base.hidden_size
+    is_untied = base.parameters - base.linear_parameters >= (1 + setting.is_language_model) * embedding
+    factors = values * parts.factors
+    blocks = round(base.linear_parameters * _STREAMED_BYTES.get(setting.quantization, each)) * parts.blocks
+    state = FLOAT32_BYTES * factors * (2 + (1 if setting.uses_adapter_muon else ADAM_MOMENTS))
+    copies = each * factors // (base.layers if setting.checkpoints_gradients else 1)
+    return each * embedding * is_untied + state + blocks, copies + blocks // base.layers
 
 
 def trained_spec(spec: AdapterSpec, rank: int, setting: StepSetting) -> AdapterSpec:

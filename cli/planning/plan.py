@@ -20,6 +20,7 @@ from raflora.cli.planning.cost import Links, PlanInputs, plan_federation
 from raflora.cli.planning.dp_forecast import forecast_private
 from raflora.cli.planning.dp_screen import private_json, private_screen, private_sentence
 from raflora.cli.planning.footprint import DTYPE_BYTES, BaseFacts, StepSetting
+from raflora.cli.planning.gpu_choice import Gpu, choose_for_gpu
 from raflora.cli.planning.image_tokens import image_tokens_note
 from raflora.cli.planning.round_time import Cores
 from raflora.cli.planning.rounds import with_planned_rounds, with_sized_training
@@ -45,7 +46,9 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.initialization import read_spec
 from raflora.coordinator.manifest import trained_parts_of, uses_adapter_muon
 from raflora.worker.agent.guard.policy_file import with_policy_file
+from raflora.worker.agent.profiling.choice import quantizations_for, settings_by_cost
 from raflora.worker.config import ModelConfig, PrivacyPolicy, WorkerConfig
+from raflora.worker.offloading import offloads_for
 
 _MAX_LENGTH = 256  # the worker's default
 _GIVE_SHAPES = "set adapter.spec to a file from `raflora spec`, or pass --model FOLDER_OR_ID (no weights are read)"
@@ -86,6 +89,8 @@ class SiteStep:
     """The quantization of the frozen weights in memory. Default: none."""
     gradient_checkpointing: Annotated[bool | None, Parameter(negative="--no-gradient-checkpointing")] = None
     """Recompute activations instead of storing them. This saves memory but takes longer."""
+    gpu_memory: Annotated[float | None, Parameter(validator=Number(gt=0, lte=1_000_000))] = None
+    """A GPU's memory in GiB. Shows the rank, quantization and offloading that `raflora probe` would choose on it."""
 
 
 @Parameter(name="*")
@@ -206,7 +211,7 @@ def plan(
         size = worker.data.image_size if worker else None
         note = image_tokens_note(subject.model or config.model.base_model, size, inputs.setting.tokens, offline=offline)
         census = replace(census, notes=(*census.notes, note))
-    _print_plan(inputs, census, budget, format)
+    _print_plan(inputs, census, budget, _gpu_of(step, worker, inputs), format)
 
 
 def _planned_config(
@@ -255,7 +260,9 @@ def _source_of(model: str, *, offline: bool) -> str:
     return source
 
 
-def _print_plan(inputs: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy | None, format: Format) -> None:
+def _print_plan(
+    inputs: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy | None, gpu: Gpu | None, format: Format
+) -> None:
     inputs, on_size = with_sized_training(inputs)
     inputs, on_rounds = with_planned_rounds(inputs)
     answer = plan_federation(inputs)
@@ -287,6 +294,7 @@ def _print_plan(inputs: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy
         says_what_privacy_costs=bool(cost),
         privacy_cost=cost or lacking,
         plans_rounds=bool(on_rounds),
+        gpu=choose_for_gpu(inputs, gpu) if gpu else None,
     )
     if format == "json":
         report = plan_json(answer, assumed) | {"privacy": None if private is None else private_json(private)}
@@ -336,7 +344,26 @@ def _setting_of(
         trains_core=parts is TrainedParts.CORE,
         extra_core_rank=config.adapter.global_rank if parts is TrainedParts.FACTORS_AND_CORE else 0,
         uses_adapter_muon=uses_adapter_muon(config),
+        offload=worker.model.offload if worker and worker.model.offloads else "none",
     )
+
+
+def _gpu_of(step: SiteStep, worker: WorkerConfig | None, inputs: PlanInputs) -> Gpu | None:
+    """Return the GPU of --gpu-memory. Like the probe, it varies only what is not set. Raises ConfigError."""
+    if step.gpu_memory is None:
+        return None
+    if not (inputs.base.parameters and inputs.base.hidden_size and inputs.base.layers):
+        raise ConfigError("--gpu-memory: the base model's size is unknown; pass --model, or run `raflora spec` again")
+    setting = inputs.setting
+    model = worker.model if worker else ModelConfig(path="")
+    quantization = step.quantization or (model.quantization if "quantization" in model.model_fields_set else None)
+    is_fixed = step.gradient_checkpointing is not None or "gradient_checkpointing" in model.model_fields_set
+    settings = settings_by_cost(
+        (quantization,) if quantization else quantizations_for(is_private=setting.is_private),
+        (setting.checkpoints_gradients,) if is_fixed else (False, True),
+        offloads_for(model.offload, is_private=setting.is_private or setting.trains_core),
+    )
+    return Gpu(round(step.gpu_memory * (1 << 30)), tuple(settings))
 
 
 def _shapes(config: CoordinatorConfig, model: str, *, offline: bool) -> tuple[AdapterSpec, BaseFacts]:

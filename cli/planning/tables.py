@@ -15,6 +15,7 @@ from rich.text import Text
 from raflora.cli.planning.cost import FederationPlan, LevelPlan, PlanInputs, PlannedPartition, PlannedSite
 from raflora.cli.planning.dp_forecast import FEWEST_RECORDS, small_sites
 from raflora.cli.planning.footprint import FLOAT32_BYTES, FRAMEWORK_BYTES
+from raflora.cli.planning.gpu_choice import GpuChoice
 from raflora.cli.support.formatting import NOTHING, counted, human_seconds, named, percent, plain, rank_range
 from raflora.cli.support.output import open_table
 from raflora.common.modes import Protection
@@ -40,6 +41,7 @@ class PlanAssumptions:
     says_what_privacy_costs: bool = False  # a privacy forecast is shown; otherwise a note warns about small sites
     privacy_cost: str = ""  # that forecast in words
     plans_rounds: bool = False  # the coordinator will choose their number, from the speeds that it measures
+    gpu: GpuChoice | None = None  # None: no GPU's size was given
 
 
 @dataclass(frozen=True)
@@ -78,6 +80,7 @@ def plan_json(plan: FederationPlan, assumed: PlanAssumptions) -> dict[str, Any]:
             "dtype": inputs.setting.dtype,
             "quantization": inputs.setting.quantization,
             "gradient_checkpointing": inputs.setting.checkpoints_gradients,
+            "offload": inputs.setting.offload,
             "site_mbit": inputs.links.site_mbit,
             "coordinator_mbit": inputs.links.coordinator_mbit,
             "shapes": ESTIMATED if inputs.base.is_estimated else EXACT,
@@ -93,6 +96,7 @@ def plan_json(plan: FederationPlan, assumed: PlanAssumptions) -> dict[str, Any]:
             }
             for site in inputs.sites
         ],
+        "gpu": assumed.gpu.to_json() if assumed.gpu else None,
         "levels": [_level_json(level) for level in plan.levels],
         "totals": {
             "rounds": num_rounds_of(assumed.inputs.config),
@@ -156,6 +160,8 @@ def _level_json(level: LevelPlan) -> dict[str, Any]:
         "activation_bytes": footprint.activation_bytes or None,
         "example_gradient_bytes": footprint.example_gradient_bytes,
         "sketch_host_bytes": level.sketch_host_bytes,
+        "offloaded_bytes": footprint.offloaded_bytes,
+        "host_bytes": footprint.host_bytes,
         "framework_bytes": FRAMEWORK_BYTES,
         "memory_bytes": footprint.total_bytes or None,
         "least_memory_bytes": level.least_bytes or None,
@@ -187,6 +193,8 @@ def _conclusion(plan: FederationPlan, assumed: PlanAssumptions) -> Iterator[str]
             f"A site needs about {_span([level.least_bytes for level in levels], _gibibytes)} of GPU memory, or "
             f"{_span([level.footprint.total_bytes for level in levels], _gibibytes)} for full speed."
         )
+    if assumed.gpu:
+        yield assumed.gpu.sentence
     yield (
         f"Per round, a site downloads {_span([level.download_bytes for level in levels])} and uploads "
         f"{_span([level.update_bytes for level in levels])}. In {counted(num_rounds, 'round')}, the coordinator "
@@ -269,10 +277,12 @@ def _rows(assumed: PlanAssumptions) -> tuple[_Row, ...]:
         _Row("base weights", lambda level: _size(level.footprint.base_bytes), base_basis),
         _Row("activations", lambda level: _size(level.footprint.activation_bytes), ESTIMATED),
         _Row("per-example gradients", lambda level: _size(level.footprint.example_gradient_bytes), ESTIMATED),
+        _Row("offloaded", lambda level: _size(level.footprint.offloaded_bytes), ESTIMATED),
         _Row("memory, minimum", lambda level: _size(level.least_bytes), ESTIMATED),
         _Row("memory, full speed", lambda level: _size(level.footprint.total_bytes), ESTIMATED),
         _Row("memory, probed", lambda level: _size(level.measured_bytes), MEASURED),
         _Row("device memory", lambda level: _size(level.memory_bytes), MEASURED),
+        _Row("host memory, offloading", lambda level: _size(level.footprint.host_bytes), ESTIMATED),
         _Row("host memory, sketch", lambda level: _size(level.sketch_host_bytes), ESTIMATED),
         _Row("training per round", lambda level: _time(level.training_seconds), speed_basis),
         _Row("coding per round", lambda level: _time(level.coding_seconds), ESTIMATED),
@@ -330,7 +340,8 @@ def _notes(plan: FederationPlan, assumed: PlanAssumptions) -> list[str]:
         f"Memory: a worker processes as many examples of {tokens} tokens at once as fit, from 1 (minimum) "
         f"to {setting.micro_batch} (full speed). The base model is in {setting.dtype}{quantized}{checkpointing}, and "
         f"{_size(FRAMEWORK_BYTES)} is included for CUDA and the libraries. "
-        "Activations may be off by a factor of two; `raflora probe` measures them.",
+        "Activations may be off by a factor of two; `raflora probe` measures them. "
+        "--gpu-memory shows how a smaller GPU trains, with offloading.",
         f"Transfers: {inputs.links.site_mbit:g} Mbit/s at every site, {inputs.links.coordinator_mbit:g} at the "
         "coordinator, shared by the cohort. The round time excludes evaluation and model loading. The totals exclude "
         "downloads after the last round, for personalization and exports.",
