@@ -77,7 +77,7 @@ from raflora.worker.split_rule import (
     read_rule,
 )
 
-RANK_WITHOUT_GPU = 8  # profiling takes minutes on a CPU, where memory is rarely the limit
+RANK_WITHOUT_GPU = 8  # of a CPU site that the probe cannot measure: one with a custom script or several processes
 _SHOWN = 3
 _INDENT = 12  # the width of the summary's headings
 _SHOWN_CHARACTERS = 60
@@ -114,7 +114,7 @@ class JoinOptions:
     model: str | None = None
     """With --join: the base model, as a folder or Hub ID. Default: the Hub model that the federation names."""
     rank: UInt16 = 0
-    """With --join: the LoRA rank. 0 profiles the GPU to choose it, or uses 8 on a CPU. Ignored if core-only."""
+    """With --join: the LoRA rank. 0 measures the highest that this machine can train. Ignored if core-only."""
     yes: bool = False
     """With --join: skip the confirmation prompt."""
     epsilon: Annotated[float | None, Parameter(validator=Number(gte=0, lte=100))] = None
@@ -207,7 +207,9 @@ async def _confirmed(
         await asyncio.to_thread(require_hub, draft.model.model_copy(update={"path": base}))
     print(*_summary_lines(token, handshake, base, Path(draft.data.train)), *found.lines, sep="\n")
     added = found.settings | {"model.path": _toml_string(base)}
-    added |= {} if handshake.trained_parts is TrainedParts.CORE or has_gpu_device() else {"rank": str(RANK_WITHOUT_GPU)}
+    has_rank = handshake.trained_parts is not TrainedParts.CORE and not draft.evaluator
+    measures = has_gpu_device() or (has_rank and not draft.trainer.script and not draft.launch.is_group)
+    added |= {"rank": str(RANK_WITHOUT_GPU)} if has_rank and not measures else {}
     settings = settings | added | settings | _parsed(consent_settings(effective, handshake))
     settings = _of_other_worker(effective, handshake) | settings
     # A site that has trained on these records keeps its test split, and its worker warns about any overlap.
@@ -226,7 +228,7 @@ async def _confirmed(
         adopt_pending(draft.state_dir)
     if _MAX_LENGTH in counted.settings:
         record_choice(chosen)
-    return settings, not chosen.rank and has_gpu_device()
+    return settings, measures and not chosen.rank and not chosen.evaluator
 
 
 def _outdated_by(rows: Sequence[Row], draft: WorkerConfig, inherited: Collection[str]) -> set[str]:

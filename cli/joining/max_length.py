@@ -41,6 +41,9 @@ def choose_max_length(survey: LengthSurvey, config: WorkerConfig, handshake: Han
     if length > survey.limit:
         length = survey.limit
         why = f"limited by {survey.limit_name}"
+    is_probed = survey.device != "cpu" and not config.rank and not config.launch.shard_base
+    if is_probed and not _fits(_SHORTEST, survey, config, handshake):
+        config = _saving_memory(config)  # the probe will have to, so records need not be truncated too
     while length > _SHORTEST and not _fits(length, survey, config, handshake):
         length = 1 << ((length - 1).bit_length() - 1)
         remedy = "a smaller batch_size" if survey.device == "cpu" else "model.quantization"
@@ -59,6 +62,13 @@ def was_chosen(config: WorkerConfig) -> bool:
     return file.is_file() and file.read_bytes() == b"%d" % config.data.max_length
 
 
+def _saving_memory(config: WorkerConfig) -> WorkerConfig:
+    """Return the smallest of the settings that the probe may choose."""
+    smallest = {"quantization": "4bit", "gradient_checkpointing": True, "offload": "blocks"}
+    unset = {key: value for key, value in smallest.items() if key not in config.model.model_fields_set}
+    return config.model_copy(update={"model": config.model.model_copy(update=unset)})
+
+
 def _fits(length: int, survey: LengthSurvey, config: WorkerConfig, handshake: HandshakeResult) -> bool:
     """A GPU that runs out of memory falls back to single examples, but a host kills the trainer."""
     is_cpu = survey.device == "cpu"
@@ -73,6 +83,7 @@ def _fits(length: int, survey: LengthSurvey, config: WorkerConfig, handshake: Ha
         extra_core_rank=handshake.extra_core_rank,
         uses_adapter_muon=handshake.uses_adapter_muon and config.home == "off",  # personalization uses AdamW
         is_private=config.policy.privacy is not None,
+        offload=config.model.offload,
     )
     spec = AdapterSpec(tuple(ModuleShape(f"layer{n:06}", *sides) for n, sides in enumerate(survey.modules)))
     found = footprint_of(spec, config.rank or _USUAL_RANK, BaseFacts.from_json(survey.base, config.model.path), step)

@@ -44,7 +44,7 @@ async def test_every_round_has_the_updates_of_all_sites(
             token = (await run("site", "add", name, "--folder", "fed")).splitlines()[0]
             data = CASES[task].write(tmp_path / "data" / f"{name}.jsonl", range(64))
             settings = ('home="off"', "data.holdout=0.3", *["policy.privacy.epsilon=8"] * (not is_private))
-            files.append(await ensure_settings(JoinOptions(token, data, model, yes=True), settings))
+            files.append(await ensure_settings(JoinOptions(token, data, model, rank=8, yes=True), settings))
         await asyncio.gather(*(work(settings_of(WorkerConfig, file)) for file in files))
         rounds = json.loads(await run("rounds", "--identity", "fed/operator", "--format", "json"))["rounds"]
         await run("export", "adapter", "--identity", "fed/operator")

@@ -66,7 +66,9 @@ async def joined(run, name, settings=()):
         for _ in range(2)
     )
     data.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    file = await ensure_settings(JoinOptions(token, data, "m", yes=True), ('home="off"', "data.holdout=0.4", *settings))
+    file = await ensure_settings(
+        JoinOptions(token, data, "m", rank=8, yes=True), ('home="off"', "data.holdout=0.4", *settings)
+    )
     return settings_of(WorkerConfig, file)
 
 

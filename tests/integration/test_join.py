@@ -12,17 +12,16 @@ import pytest
 from identities import Identities, serving
 from joining_sites import federation, token_at
 
-from raflora.cli.joining.join import RANK_WITHOUT_GPU, JoinOptions, ensure_settings
+from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.support.roles import settings_of
 from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError
 from raflora.coordinator.identity.registry import Registry
 from raflora.worker.agent.enrollment import admit, handshake_by_token
+from raflora.worker.agent.profiling.measurement import check_rank, read_probe
 from raflora.worker.agent.transport.retry import Clock, Retrier
 from raflora.worker.config import WorkerConfig
-from raflora.worker.hardware import has_gpu_device
 
-pytestmark = pytest.mark.skipif(has_gpu_device(), reason="here the rank would be measured, which takes a GPU's time")
 NOTES = "id;note;urgent\n1;Chest pain since noon;yes\n2;Asks for a copy of a letter;No\n"
 
 
@@ -47,7 +46,30 @@ def is_written() -> bool:
 
 
 def joining(token: str, **changes: object) -> JoinOptions:
-    return JoinOptions(**{"join": token, "data": Path("notes.csv"), "model": "/models/tiny", "yes": True, **changes})  # type: ignore[arg-type]
+    given = {"join": token, "data": Path("notes.csv"), "model": "/models/tiny", "rank": 8, "yes": True}
+    return JoinOptions(**given | changes)  # type: ignore[arg-type]
+
+
+@pytest.mark.search
+@pytest.mark.torch
+async def test_a_cpu_site_measures_its_rank_and_gets_the_global_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from tiny_models import save_bert  # noqa: PLC0415 - it imports torch
+
+    monkeypatch.chdir(tmp_path)
+    write_notes("note,urgent\n" + "".join(f"good film {n},yes\nbad book {n},no\n" for n in range(20)))
+    identities = Identities(tmp_path / "authority")
+    config = federation(tmp_path, identities, model__labels=["no", "yes"], adapter__global_rank=16)
+    layers = config.adapter.model_copy(update={"target_modules": ("query",), "modules_to_save": ("classifier",)})
+    async with serving(config.model_copy(update={"adapter": layers})) as address:
+        options = joining(token_at(identities, address), rank=0, model=str(save_bert(tmp_path / "bert")))
+        settings = settings_of(WorkerConfig, await ensure_settings(options, ("model.device=cpu",)))
+    check_rank(settings)
+    probe = read_probe(settings.state_dir / "probe.json")
+    assert probe is not None
+    assert probe.proposal is not None
+    assert (settings.rank, probe.proposal.lora_rank) == (0, 16)
 
 
 async def test_a_token_and_a_file_become_settings_that_are_shown_and_kept(
@@ -58,7 +80,7 @@ async def test_a_token_and_a_file_become_settings_that_are_shown_and_kept(
     assert "Chest pain since noon  ->  yes" in said
     assert "sequence-classification: no, yes, perhaps" in said
     settings = settings_of(WorkerConfig, file)
-    assert (settings.rank, settings.policy.max_rank, settings.model.path) == (RANK_WITHOUT_GPU, 16, "/models/tiny")
+    assert (settings.rank, settings.policy.max_rank, settings.model.path) == (8, 16, "/models/tiny")
     assert (settings.data.train, settings.data.text_column, settings.data.label_column) == (
         "notes.csv",
         "note",

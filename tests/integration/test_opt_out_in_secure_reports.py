@@ -37,7 +37,9 @@ async def joined(capsys, name, *settings):
     rows = ({"features": own, "label": "ab"[own[0] > 0], "patient_id": f"p{n // 2}"} for n, own in enumerate(features))
     data = Path.cwd() / f"{name}.jsonl"
     data.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    file = await ensure_settings(JoinOptions(token, data, "m", yes=True), ('home="off"', "data.holdout=0.4", *settings))
+    file = await ensure_settings(
+        JoinOptions(token, data, "m", rank=8, yes=True), ('home="off"', "data.holdout=0.4", *settings)
+    )
     return settings_of(WorkerConfig, file)
 
 

@@ -67,7 +67,7 @@ class Site:
         rounds += ("rounds.evaluate_every=0", 'adapter.head="trained"') if epsilon else ()
         async with serving(settings_of(CoordinatorConfig, Path(folder, "federation.toml"), overrides=rounds)):
             token = (await self.run("site", "add", name, "--folder", folder)).splitlines()[0]
-            joining = JoinOptions(token, self.data, "m", yes=True, epsilon=epsilon)
+            joining = JoinOptions(token, self.data, "m", rank=8, yes=True, epsilon=epsilon)
             file = await ensure_settings(joining, ('home="off"', "data.holdout=0.4", *settings))
             consent = " ".join(self._capsys.readouterr().out.split())
             before()

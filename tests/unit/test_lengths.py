@@ -36,6 +36,7 @@ SURVEY = LengthSurvey([5000], 32_768, "its positions", [(4096, 4096)], LLAMA_8B,
         ({"lengths": []}, 1024, "not taken from the records"),
         ({"limit": 3000}, 3000, "its positions"),
         ({"memory_bytes": 32 << 30}, 2048, "memory of cuda:0"),
+        ({"memory_bytes": 6 << 30, "base": LLAMA_8B | {"linear_parameters": 7 * 10**9}}, 4096, "memory of cuda:0"),
         ({"device": "cpu"}, 512, "smaller batch_size"),
     ],
 )
