@@ -145,6 +145,7 @@ def test_a_rank_that_does_not_fit_leaves_nothing_behind(tmp_path: Path, offload:
             has_extra_core=True,
         )
     del taken
+    torch.cuda.empty_cache()
     write_adapter(model, small, scaling=1.0)
     torch.testing.assert_close(model.live(input_ids=tokens).logits.detach().cpu(), expected)
 

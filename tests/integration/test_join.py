@@ -109,7 +109,7 @@ async def test_no_rank_is_written_for_the_core_method(tmp_path: Path, monkeypatc
     write_notes(NOTES)
     config = federation(tmp_path, identities, model__labels=["no", "yes"], aggregation__method="core")
     async with serving(config) as address:
-        file = await ensure_settings(joining(token_at(identities, address)), ())
+        file = await ensure_settings(joining(token_at(identities, address), rank=0), ())
     assert settings_of(WorkerConfig, file).rank == 0
 
 
@@ -259,7 +259,9 @@ async def test_a_second_join_uses_its_options_and_keeps_the_other_settings(token
     with pytest.raises(ConfigError, match="add --yes"):
         await ensure_settings(joining(token, data=Path("new.csv"), yes=False), ())
     assert file.read_bytes() == before
-    found = settings_of(WorkerConfig, await ensure_settings(joining(token, data=Path("new.csv"), model="/m/b"), ()))
+    found = settings_of(
+        WorkerConfig, await ensure_settings(joining(token, data=Path("new.csv"), model="/m/b", rank=0), ())
+    )
     assert (found.data.train, found.data.text_column, found.data.label_column) == ("new.csv", "report", "flag")
     assert (found.model.path, found.rank, found.data.max_length, found.policy.max_rank) == ("/m/b", 4, 32, 16)
 
