@@ -114,18 +114,19 @@ def test_a_small_share_of_the_gpu_gets_the_global_rank_by_offloading(
     federation = tmp_path / "federation.toml"
     worker = tmp_path / "worker.toml"
     task = {"model__task": "feature-classification", "model__labels": list(MOODS), "training__batch_size": 1}
-    adapter = {"adapter__target_modules": ["projection"], "adapter__modules_to_save": [], "adapter__global_rank": 1024}
+    adapter = {"adapter__target_modules": ["projection"], "adapter__modules_to_save": [], "adapter__global_rank": 128}
     federation.write_text(to_toml(settings_of(tmp_path / "coordinator", **task, **adapter)))
     own = {"path": str(model), "device": "cuda", "offline": True, "gradient_checkpointing": False}
     worker.write_text(to_toml({"state_dir": str(tmp_path / "state"), "model": own, "data": {"train": "none.jsonl"}}))
-    command = ["probe", f"--config={worker}", f"--federation={federation}", "--levels=8,1024", "--format=json"]
+    command = ["probe", f"--config={worker}", f"--federation={federation}", "--levels=8,128", "--format=json"]
+    command += ["--steps=3"]
     assert main(command) == 0
     roomy = json.loads(capsys.readouterr().out)
     low, high = (level["peak_bytes"] for level in roomy["levels"])
     assert main([*command, f"--memory-share={(low + 3 * high) / 4 / roomy['memory_bytes']}"]) == 0
     tight = json.loads(capsys.readouterr().out)
     assert [(each["proposal"]["lora_rank"], each["proposal"]["offload"]) for each in (roomy, tight)] == [
-        (1024, "none"),
-        (1024, "optimizer"),
+        (128, "none"),
+        (128, "optimizer"),
     ]
     assert any(line.startswith("offloading: main memory holds") for line in tight["advice"])
