@@ -396,14 +396,13 @@ class _Trainer:
         session = self._session_for(request)
         if session.config.evaluator:
             raise InvalidRequest("trainer: Train, but this worker is an evaluator and holds no training data")
+        files = self._checkpoint_files(request, session)
         train = training_for(request.privacy, session.data)
         group = self._group or SINGLE_PROCESS
         plan = self._plan_for(request, session)
         blocks = round_blocks(request.cursor, plan, len(session.data.train)) if request.cursor else None
-        stop = (
-            StopInTime(request.time_limit, group.agree, blocks.stops if blocks else ()) if request.time_limit else None
-        )
-        files = self._checkpoint_files(request, session)
+        ends = blocks.stops if blocks else ()
+        stop = StopInTime(request.time_limit, group.agree, ends) if request.time_limit else None
         train = partial(train, checkpoints=files) if request.privacy else train
         options = TrainingOptions(
             group=group,

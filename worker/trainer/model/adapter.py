@@ -302,7 +302,15 @@ def write_adapter(
     while model.remainder:
         model.remainder.pop().remove()
     freeze_cores(layers)
-    # One layer at a time, so that the next call also removes the hooks of one that ran out of memory.
+    _add_frozen_part(model, adapter, remainder, drift, has_extra_core=has_extra_core)
+
+
+def _add_frozen_part(
+    model: LiveAdapter, adapter: Adapter, remainder: Remainder, drift: Drift, *, has_extra_core: bool
+) -> None:
+    """Hooks are recorded layer by layer, so that they can be removed even if memory runs out in between."""
+    layers = model.layers
+    name = model.adapter_name
     if has_extra_core:
         to = (model.device, computing_dtype(model.live))
         for key, own in adapter.modules.items():
