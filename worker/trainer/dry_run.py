@@ -5,6 +5,7 @@ the trained values are discarded.
 """
 
 import ctypes
+import resource
 import statistics
 import sys
 import time
@@ -15,7 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from raflora.common.errors import InvalidRequest
+from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.lora.adapter import Factors, initial_adapter, slice_adapter
 from raflora.common.lora.core_matrix import initial_cores
 from raflora.common.lora.training_plan import TrainingPlan
@@ -23,11 +24,14 @@ from raflora.common.recipe.versions import WITH_ADAPTER_MUON
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import WorkerConfig
 from raflora.worker.data.loading import Example
+from raflora.worker.offloading import SHARED_MEMORY
+from raflora.worker.trainer.accelerator import shares_memory
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter
+from raflora.worker.trainer.model.base_model import device_of
 from raflora.worker.trainer.out_of_memory import free_memory
 from raflora.worker.trainer.tasks.task import Collator, longest_input, num_embeddings, tokenizer_in
-from raflora.worker.trainer.training import Report, train
+from raflora.worker.trainer.training import Report, TrainingOptions, train
 from raflora.worker.trainer_protocol import DryRun, ModelOrder, Privacy
 
 WARM_UP_STEPS = 2  # the first step allocates memory, and the second may still select kernels
@@ -36,6 +40,12 @@ _KIBI = 1024
 _STATUS = Path("/proc/self/status")
 _CLEAR_REFS = Path("/proc/self/clear_refs")
 _RESET_PEAK = "5"  # resets the peak resident memory to the current value; see proc(5)
+
+
+class SharedMemory(RafloraError):
+    """Offloading would free nothing on this device, so it is not measured."""
+
+    reason = SHARED_MEMORY
 
 
 @dataclass(frozen=True)
@@ -47,6 +57,7 @@ class DryRunSetup:
     example: Example
     clip: float = 0.0  # the site's DP-SGD clipping norm (DP-SGD steps cost more); 0: no DP-SGD
     personalizes_with_adamw: bool = False
+    offloads: bool = False
 
 
 @dataclass(frozen=True)
@@ -55,21 +66,26 @@ class StepCost:
 
     peak_bytes: int
     seconds: float
+    host_bytes: int = 0  # the peak of main memory, if the model is offloaded
 
 
 def load_dry_run_setup(config: WorkerConfig, order: ModelOrder) -> DryRunSetup:
-    """Load the base model as for training, without any data. Raises ModelError."""
+    """Load the base model as for training, without any data. Raises ModelError or SharedMemory."""
+    if config.model.offloads and shares_memory(device := device_of(config.model)):
+        raise SharedMemory(f'{device} computes in main memory, so offloading frees nothing; set model.offload = "auto"')
     model = load_model(config.model, order, is_private=config.policy.privacy is not None)
     preparation = model.task.prepare(model.folder, model.base, model.labels, config.data)
     clip = config.policy.privacy.clip if config.policy.privacy is not None else 0.0
     example = longest_example(model, config.data.max_length, preparation)
-    bench = DryRunSetup(model, preparation.collator, example, clip, config.personalizes_with_adamw(order.task))
+    setup = DryRunSetup(
+        model, preparation.collator, example, clip, config.personalizes_with_adamw(order.task), config.model.offloads
+    )
     # Keep the one-time costs of a process's first step (imports, kernels) out of the measurements.
-    _train(bench, DryRun("", order, lora_rank=model.rank, micro_batch=1, steps=1), _ignore)
-    return bench
+    _train(setup, DryRun("", order, lora_rank=model.rank, micro_batch=1, steps=1), _ignore)
+    return setup
 
 
-def measure(bench: DryRunSetup, run: DryRun, report: Report) -> StepCost:
+def measure(setup: DryRunSetup, run: DryRun, report: Report) -> StepCost:
     """Train `run.steps` batches of `run.micro_batch` examples at `run.lora_rank` and return the cost of a step.
 
     The time is the median after warm-up. Raises InvalidRequest for fewer than WARM_UP_STEPS + 1 steps. Training errors,
@@ -78,10 +94,10 @@ def measure(bench: DryRunSetup, run: DryRun, report: Report) -> StepCost:
     if run.steps <= WARM_UP_STEPS:
         raise InvalidRequest(f"dry run: {run.steps} steps; more than the {WARM_UP_STEPS} warm-up steps are needed")
     if run.order.trains_core:
-        write_adapter(bench.model, initial_cores(bench.model.spec, run.lora_rank, _SEED), scaling=1.0)
+        write_adapter(setup.model, initial_cores(setup.model.spec, run.lora_rank, _SEED), scaling=1.0)
     else:
-        trains_core = bool(run.order.extra_core_rank) and not bench.clip
-        put_adapter(bench.model, run.lora_rank, run.frozen_ranks, has_extra_core=trains_core)
+        trains_core = bool(run.order.extra_core_rank) and not setup.clip
+        put_adapter(setup.model, run.lora_rank, run.frozen_ranks, has_extra_core=trains_core)
     ends: list[float] = []
 
     def note(step: int, total_steps: int, train_loss: float) -> None:
@@ -89,10 +105,14 @@ def measure(bench: DryRunSetup, run: DryRun, report: Report) -> StepCost:
             ends.append(time.perf_counter())
         report(step, total_steps, train_loss)
 
-    memory = _PeakMemory(bench.model.device)
-    examples = _train(bench, run, note)
+    memory = _PeakMemory(setup.model.device)
+    host = _PeakMemory(torch.device("cpu")) if setup.offloads else None
+    examples = _train(setup, run, note)
     seconds = statistics.median(np.diff(ends[WARM_UP_STEPS - 1 :]).tolist())
-    return StepCost(memory.peak_bytes() + _personalization_bytes(bench, run), seconds * run.micro_batch / examples)
+    later = _personalization_bytes(setup, run)
+    on_host = later * setup.model.has_host_factors
+    host_bytes = host.peak_bytes() + on_host if host else 0
+    return StepCost(memory.peak_bytes() + later - on_host, seconds * run.micro_batch / examples, host_bytes)
 
 
 def put_adapter(model: AdaptedModel, rank: int, frozen_ranks: int = 0, *, has_extra_core: bool = False) -> None:
@@ -103,23 +123,24 @@ def put_adapter(model: AdaptedModel, rank: int, frozen_ranks: int = 0, *, has_ex
     write_adapter(model, rank_slice, scaling=1.0, remainder=above, has_extra_core=has_extra_core)
 
 
-def _personalization_bytes(bench: DryRunSetup, run: DryRun) -> int:
+def _personalization_bytes(setup: DryRunSetup, run: DryRun) -> int:
     """Return what personalization needs beyond the measured step. AdamW keeps one moment more than Muon."""
-    if bench.personalizes_with_adamw and run.uses_adapter_muon and not bench.clip:
-        return torch.float32.itemsize * bench.model.spec.per_rank * run.lora_rank
+    if setup.personalizes_with_adamw and run.uses_adapter_muon and not setup.clip:
+        return torch.float32.itemsize * setup.model.spec.per_rank * run.lora_rank
     return 0
 
 
-def _train(bench: DryRunSetup, run: DryRun, report: Report) -> int:
+def _train(setup: DryRunSetup, run: DryRun, report: Report) -> int:
     """Run the training steps and return the number of examples per step."""
-    arguments: dict[str, Any] = {"collator": bench.collator, "memory_batch": run.micro_batch, "report": report}
-    if not bench.clip:
-        train(bench.model, [bench.example] * (run.steps * run.micro_batch), _plan(run), **arguments)
+    options = TrainingOptions(run.micro_batch)
+    arguments: dict[str, Any] = {"collator": setup.collator, "report": report, "options": options}
+    if not setup.clip:
+        train(setup.model, [setup.example] * (run.steps * run.micro_batch), _plan(run), **arguments)
         return run.micro_batch
     examples = run.micro_batch
     # With a sampling rate of 1, every example is in every batch.
-    privacy = Privacy(noise=1.0, clip=bench.clip, sampling_rate=1.0, steps=run.steps)
-    train_with_dp_sgd(bench.model, [bench.example] * examples, _plan(run), privacy=privacy, **arguments)
+    privacy = Privacy(noise=1.0, clip=setup.clip, sampling_rate=1.0, steps=run.steps)
+    train_with_dp_sgd(setup.model, [setup.example] * examples, _plan(run), privacy=privacy, **arguments)
     return examples
 
 
@@ -203,7 +224,8 @@ def _resident_peak_bytes() -> int:
         lines = _STATUS.read_text(encoding="ascii", errors="replace").splitlines()
         kibibytes = next(line.split()[1] for line in lines if line.startswith("VmHWM:"))
     except (OSError, StopIteration):
-        raise InvalidRequest("dry run: measuring memory without a GPU needs /proc, which is not available") from None
+        # As on macOS, which counts in bytes. This peak covers the lifetime of the process, so it is never too low.
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else _KIBI)
     return int(kibibytes) * _KIBI
 
 

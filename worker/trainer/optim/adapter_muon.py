@@ -21,6 +21,7 @@ from raflora.worker.trainer.attributes import with_callback
 from raflora.worker.trainer.checkpoints import Resumable
 from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.model.core_with_slice import bases_of, core_of
+from raflora.worker.trainer.optim.drift_correction import corrected_drift
 from raflora.worker.trainer.optim.kept_momentum import (
     KeptMomentum,
     LayerMomentum,
@@ -40,7 +41,7 @@ class _Batch:
 
     kind: MatrixKind
     parameters: Sequence[torch.Tensor]
-    velocity: torch.Tensor
+    velocity: torch.Tensor  # beside the parameters, which may be in main memory
 
 
 class AdapterMuon(TrainerCallback):
@@ -54,7 +55,7 @@ class AdapterMuon(TrainerCallback):
         self._scale = 0.0
 
     @torch.no_grad()
-    def on_pre_optimizer_step(self, args: TrainingArguments, state: TrainerState, *_: Any, **given: Any) -> None:  # noqa: ARG002
+    def on_pre_optimizer_step(self, args: TrainingArguments, state: TrainerState, *_: Any, **given: Any) -> None:
         """Take the step, and remove the gradients, so that the Trainer's optimizer skips these parameters."""
         plan = self._plan
         self._scale = self._scale or self._measurement.result()
@@ -64,7 +65,7 @@ class AdapterMuon(TrainerCallback):
             parameters = list(batch.parameters)
             if plan.weight_decay:
                 torch._foreach_mul_(parameters, 1 - rate * plan.weight_decay)
-            torch._foreach_sub_(parameters, list(self._directions(batch)), alpha=rate * step)
+            torch._foreach_sub_(parameters, list(self._directions(batch, args.device)), alpha=rate * step)
             for parameter in parameters:
                 parameter.grad = None
 
@@ -89,7 +90,7 @@ class AdapterMuon(TrainerCallback):
                 inputs, outputs = bases_of(layer) or (matrices[Role.LORA_A], matrices[Role.LORA_B])
                 yield LayerMomentum(trained, projected(inputs, recipe), projected(outputs.T, recipe))
 
-    def _directions(self, batch: _Batch) -> torch.Tensor:
+    def _directions(self, batch: _Batch, device: torch.device) -> torch.Tensor:
         """Return the orthogonalized Nesterov momentum, or zero where a gradient is missing or has overflowed."""
         momentum = self._plan.recipe.muon_momentum
         gradients = torch.stack([torch.zeros_like(p) if p.grad is None else p.grad for p in batch.parameters]).float()
@@ -99,8 +100,10 @@ class AdapterMuon(TrainerCallback):
         batch.velocity.mul_(momentum).add_(gradients)
         gradients.add_(batch.velocity, alpha=momentum).mul_(is_usable)
         is_tall = batch.kind.role is Role.LORA_B
+        if gradients.device.type == "cpu":  # offloaded factors leave the matrix products to the GPU
+            gradients = gradients.to(device)
         wide = orthogonalized(gradients.mT if is_tall else gradients, int(self._plan.recipe.orthogonalizations))
-        return wide.mT.contiguous() if is_tall else wide
+        return (wide.mT.contiguous() if is_tall else wide).to(batch.velocity.device)
 
 
 @contextmanager
@@ -115,8 +118,8 @@ def muon_for_adapter(
         momentum = list(muon.by_layer(layers)) if kept else []
         if kept and kept.earlier:
             restore_momentum(momentum, kept.earlier, plan.recipe)
-        with with_callback(trainer, muon):
-            yield [muon]
+        with with_callback(trainer, muon), corrected_drift(trainer, model) as drift:
+            yield [muon, drift]
         if kept:
             kept.latest = encode_momentum(momentum)
     finally:
