@@ -21,7 +21,13 @@ POOLED = "Pooled training"
 FEDAVG = ("FedAvg", "FedAvg, then our local fine-tuning")
 # The rows `default` of site-models.jsonl have these settings. If `init` changes, rename those rows and run them again.
 MEASURED_DEFAULT = {
-    "adapter": {"download": "whole", "remainder": "fine", "core": True, "wire_dtype": "bfloat16", "transfer": "changes"},
+    "adapter": {
+        "download": "whole",
+        "remainder": "fine",
+        "core": True,
+        "wire_dtype": "bfloat16",
+        "transfer": "changes",
+    },
     "aggregation": {"shrinkage": "sqrt-share", "step_weights": "balanced", "momentum": "auto", "max_change": 4.0},
     "training": {
         "learning_rate": 1e-3,
