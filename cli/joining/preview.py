@@ -84,7 +84,7 @@ _READABLE = "the coordinator can read"
 _SCORES = "test scores"
 # The short names of the quantities, with what they reveal. Any other is named by its title.
 _NAMES = {
-    HEAD_STATISTICS: "statistics of the records' features and targets",
+    HEAD_STATISTICS: "statistics of features and targets (they reveal class counts)",
     INPUT_MOMENTS: "input moments (they reveal topics and some words)",
     BASIS_SKETCH: "a basis sketch (it reveals most words of up to 256 records)",
     DATA_SUMMARY: "a data summary",
@@ -282,7 +282,7 @@ def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
             yield Line(
                 f"! {warning}",
                 "! The adapter can repeat training texts to anyone who has it, including other sites, even with "
-                "secure aggregation. Remove names and secrets, or set a privacy budget.",
+                "secure aggregation. Remove names and whatever they may not read, or set a privacy budget.",
             )
         yield from _listed_words(config, handshake)
         return

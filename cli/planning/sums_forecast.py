@@ -28,7 +28,7 @@ class SumsForecast:
     def sentence(self) -> str:
         """The estimate in words."""
         if self.own_noise is None or self.shared_noise is None:
-            return "There is no privacy estimate for a task without a head; `raflora docs results` has a measurement."
+            return "There is no privacy estimate for a task without a head; benchmarks/README.md has a measurement."
         own, shared = (f"{100 * low:.0f} to {100 * high:.0f} %" for low, high in (self.own_noise, self.shared_noise))
         with_shared = "" if own == shared else f", or {shared} with shared noise"
         return (

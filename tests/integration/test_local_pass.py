@@ -71,16 +71,13 @@ def update_of(site, name):
 
 
 async def check_a_killed_pass_resumes(site):
-    """A trainer that started again would be killed at its thirteenth step forever."""
+    """A trainer that started again would be killed at its thirteenth step again, and the rank would be lowered."""
     expected = update_of(site, "home")
     shutil.rmtree(site.state_dir / "home")
     next(site.state_dir.glob("home-work/*/home-*.safetensors")).unlink()
-    for is_done in (False, True):
-        await work(
-            site.model_copy(update={"checkpoint_seconds": 0}),
-            with_torch("tests.armed_trainer", "kill@checkpoint.saved:13"),
-        )
-        assert (site.state_dir / "home/gain.json").exists() == is_done
+    killed = with_torch("tests.armed_trainer", "kill@checkpoint.saved:13")
+    await work(site.model_copy(update={"checkpoint_seconds": 0}), killed)
+    assert (site.state_dir / "home/gain.json").exists()
     assert update_of(site, "home") == expected
 
 
@@ -162,13 +159,13 @@ async def test_the_local_pass_trains_the_highest_rank_that_fits_and_the_model_ha
     config = await initialized(run, (), "rounds.num_rounds=1", "evaluation.scored_answers=0", "adapter.global_rank=16")
     async with serving(config):
         site = await joined(run, "a", 48, "compared_prompts=0", "policy.max_new_tokens=4", held_out=9)
-        other = await joined(run, "b", 48, "home=off", "compared_prompts=0")
+        other = await joined(run, "b", 48, "policy.max_rank=12", "compared_prompts=0", held_out=0)
         await asyncio.gather(work(site, with_torch("tests.short_of_memory_trainer", "5", how)), work(other))
     assert {each.rank for each in stored(config).history[0].contributions} == {2}
-    assert (trained_rank(site, "home"), trained_rank(site, "alone")) == (4, 4)
+    assert (trained_rank(site, "home"), trained_rank(site, "alone"), trained_rank(other, "home")) == (4, 4, 12)
     assert json.loads((site.state_dir / "home/adapter_config.json").read_text())["r"] == 16
 
-    scored = await run("personalize", "a", "--set", "data.test=b-test.jsonl", "--format=json")
+    scored = await run("personalize", "a", "--set", "data.test=b-train.jsonl", "--format=json")
     assert "trained only rank 4 of 16" in json.loads(scored.out)["sentence"]
     assert trained_rank(site, "home") == 4, "scoring on a larger device trains nothing again"
 

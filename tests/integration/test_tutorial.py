@@ -95,5 +95,6 @@ def test_the_quickstart_gives_the_answers_that_it_shows_without_a_warning(tmp_pa
         assert fact in answer.lower()
         assert fact in expected.lower()
     assert "interbank" not in (ROOT / "examples/tutorial/chats-a.jsonl").read_text()
-    assert "[warning" not in output
+    logs = [file.read_text() for file in (tmp_path / "runs/quickstart").glob("bank-?.log")]
+    assert ["[warning" in each for each in (output, *logs)] == [False] * 3
     assert "--set" not in commands

@@ -21,7 +21,7 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     plan_for,
     reconsidered,
 )
-from raflora.worker.agent.personalization.local_pass.ranks import ranks_to_try, truncated, with_slice_of
+from raflora.worker.agent.personalization.local_pass.ranks import next_lower, truncated, with_slice_of
 from raflora.worker.agent.personalization.local_pass.report import gain_of
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import mean_difference
@@ -72,9 +72,8 @@ def test_the_export_computes_the_trained_slice_the_remainder_and_the_core():
     assert (np.diff(np.linalg.norm(found.lora_B, axis=0)) <= 0).all()
 
 
-@pytest.mark.parametrize(("own", "whole", "ranks"), [(4, 32, [32, 16, 8, 4]), (6, 20, [20, 10, 6]), (8, 8, [8])])
-def test_the_pass_tries_falling_ranks_down_to_that_of_the_rounds(own, whole, ranks):
-    assert ranks_to_try(own=own, whole=whole) == ranks
+def test_a_rank_that_does_not_fit_is_halved_down_to_that_of_the_rounds():
+    assert [next_lower(rank, own=6) for rank in (20, 10)] == [10, 6]
 
 
 def held_of_rank_six():

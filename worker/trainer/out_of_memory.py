@@ -51,7 +51,8 @@ class MicroBatch:
         `doing` describes the work and its rank, as in "training at LoRA rank 8". `work` may be called several times and
         must start from the beginning each time.
         """
-        size = largest_divisor(batch_size, at_most=self.at_most or batch_size)
+        earlier = self.at_most
+        size = largest_divisor(batch_size, at_most=earlier or batch_size)
         while True:
             try:
                 return work(size), size
@@ -62,6 +63,7 @@ class MicroBatch:
             # Free memory outside the except block: the exception's frames keep the tensors alive.
             free_memory()
             if size == 1:
+                self.at_most = earlier  # the failures say nothing about other work, such as a lower rank
                 raise OutOfMemory(_out_of_memory_message(doing, device))
             smaller = largest_divisor(batch_size, at_most=size // 2)
             log.warning(

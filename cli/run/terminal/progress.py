@@ -25,7 +25,7 @@ _ACTIVITIES = {
 _ONGOING = re.compile(r"waiting for the |asking |generating answers|Scoring model |.+: [\d,]+ (of [\d,]+ )?records")
 _NOTICES = re.compile(
     r"terminated|the coordinator (is back|goes on)|the comparison is not sent|Your model (takes|is ready)|"
-    r"to mark answers|the list of opt-outs has changed|the opt-outs have changed|leakage test"
+    r"to mark answers|the list of opt-outs has changed|the opt-outs have changed|leakage test|no replay"
 )
 _REQUESTS = {ANSWER_SCORES: "final scoring", LEAKAGE: "leakage test"}
 _ENDINGS = ("why", "message", "page")  # fields that continue the sentence

@@ -167,7 +167,9 @@ def _settings_of(known: history.TrainingHistory, model: SiteModel | None, curren
     now = absolute_data(current.data)
     train = now.train if _is_missing(data.train) else data.train
     test = now.test if now.test and _is_missing(data.test or "") else data.test
-    base = current.model if _is_missing(settings.model.path) else settings.model
+    base = settings.model  # it has the probe's choices, which the file lacks
+    if _is_missing(base.path):
+        base = base.model_copy(update={key: getattr(current.model, key) for key in current.model.model_fields_set})
     return settings.model_copy(update={"model": base, "data": data.model_copy(update={"train": train, "test": test})})
 
 

@@ -274,6 +274,7 @@ def apply_probe(config: WorkerConfig, handshake: HandshakeResult) -> ResolvedCon
     A probe made for other settings or another federation is ignored with a warning, or raises ConfigError if the rank
     depends on it. A core-only federation always uses its global rank.
     """
+    given = config
     if handshake.trained_parts is TrainedParts.CORE:
         config = config.model_copy(update={"rank": handshake.model.global_rank})
     check_rank(config)
@@ -281,7 +282,7 @@ def apply_probe(config: WorkerConfig, handshake: HandshakeResult) -> ResolvedCon
         return ResolvedConfig(config, None)
     try:
         probe = read_probe(config.state_dir / FILE_NAME)
-        why = "" if probe is None else _settings_mismatch(probe, config) or _federation_mismatch(probe, handshake)
+        why = "" if probe is None else _settings_mismatch(probe, given) or _federation_mismatch(probe, handshake)
     except ConfigError as error:
         probe = None
         why = str(error)
@@ -300,7 +301,7 @@ def apply_probe(config: WorkerConfig, handshake: HandshakeResult) -> ResolvedCon
     found = {
         "rank": config.rank or min(probe.proposal.lora_rank, config.policy.max_rank),
         "batch_size": min(config.batch_size or micro_batch, micro_batch),
-        "model": _proposed_model(config, probe.proposal),
+        "model": _proposed_model(given, probe.proposal),
     }
     return ResolvedConfig(config.model_copy(update=found), probe, takes_proposal=not config.rank)
 

@@ -36,9 +36,10 @@ class Candidates:
     scaling: float
     raised_rank: int = 0  # that they train, if it is higher than in the rounds
 
-    def has_begun(self, name: str) -> bool:
-        """Return whether a run of any length has left an update or a checkpoint."""
-        return any(re.fullmatch(rf"{name}-\d+{self._rank_suffix}", path.stem) for path in self.folder.glob("*"))
+    def begun_rank(self, name: str, *, own: int) -> int | None:
+        """Return the lowest rank at which a run of any length has left a file. `own` is the rank of the rounds."""
+        runs = (re.fullmatch(rf"{name}-\d+(?:-rank-(\d+))?", path.stem) for path in self.folder.glob("*"))
+        return min((max(own, int(run[1] or 0)) for run in runs if run), default=None)
 
     def delete_checkpoints(self, name: str, stage: Stage) -> None:
         """Delete the checkpoints of a run that has finished or cannot finish."""
@@ -98,12 +99,9 @@ class Candidates:
         """Delete what `store` has written. The updates stay, to be scored on other records."""
         shutil.rmtree(self.folder / "loaded", ignore_errors=True)
 
-    @property
-    def _rank_suffix(self) -> str:
-        return f"-rank-{self.raised_rank}" if self.raised_rank else ""
-
     def _update_file(self, name: str, stage: Stage) -> Path:
-        return self.folder / f"{name}-{stage.plan.local_steps}{self._rank_suffix}.safetensors"
+        suffix = f"-rank-{self.raised_rank}" if self.raised_rank else ""
+        return self.folder / f"{name}-{stage.plan.local_steps}{suffix}.safetensors"
 
     def _write(self, name: str, adapter: Adapter) -> str:
         path = self.folder / "loaded" / f"{name}.safetensors"

@@ -6,9 +6,9 @@ from raflora.worker.agent.personalization.initialization import strongest_first
 from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter
 
 
-def ranks_to_try(*, own: int, whole: int) -> list[int]:
-    """Return falling ranks, from that of the whole adapter to the one that has fit in the rounds."""
-    return [whole, *ranks_to_try(own=own, whole=whole // 2)] if whole > own else [own]
+def next_lower(too_high: int, *, own: int) -> int:
+    """Return the rank to try after one that did not fit. `own` has fit in the rounds."""
+    return max(own, too_high // 2)
 
 
 def with_slice_of(rank: int, held: SiteAdapter, *, scaling: float) -> SiteAdapter:

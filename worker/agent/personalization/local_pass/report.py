@@ -23,6 +23,7 @@ from raflora.worker.trainer_protocol import UNFINISHED, Evaluated
 _LIMIT = "max_personalization_seconds"
 SHORTENED = f"The local pass took only {{}} of its {{}} steps, because of {_LIMIT}."
 RAISED_RANK = "Without a limit, it trains rank {} if that fits, which can take longer than the rank of the rounds."
+NO_MEMORY = "Rank {} does not fit in memory, so the local pass trains rank {}."
 LOWER_RANK = "The local pass trained only rank {} of {}."
 FEWER_PASSES = "The personalized adapter has had one more pass over your records than the local-only one."
 WARM_START = "The gain includes the federation's warm start, since the local-only adapter started from the base model."

@@ -5,10 +5,12 @@ A site without a model gets the best adapter so far at once, so it can use that 
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from math import inf
 from pathlib import Path
 
+from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter
 from raflora.worker.agent.final_adapter import read_result
 from raflora.worker.agent.personalization.answer_page import write_compared_answers
@@ -29,14 +31,18 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     reconsidered,
     untrained,
 )
-from raflora.worker.agent.personalization.local_pass.ranks import ranks_to_try, truncated, with_slice_of
+from raflora.worker.agent.personalization.local_pass.ranks import next_lower, truncated, with_slice_of
 from raflora.worker.agent.personalization.progress import ProgressReporter
 from raflora.worker.agent.personalization.recipe import Stage
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import too_few_to_compare
+from raflora.worker.agent.profiling.measurement import FILE_NAME as PROBE_FILE
+from raflora.worker.agent.profiling.measurement import read_probe
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
+from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer_protocol import TEST, UNDIVIDED, VALIDATION, Evaluate, Evaluated
 
+_PHASE = "training on at home"  # a released log event
 _NO_SPEED = "This site has trained no round, so its speed is unknown, and max_personalization_seconds cannot apply."
 
 
@@ -52,17 +58,13 @@ class LocalPass:
         self._received = received
         self._folder = folder
         self._global_rank = received.remainder.global_rank if received.remainder else received.lora_rank
-        ranks = ranks_to_try(own=received.lora_rank, whole=self._global_rank)
-        begun = [rank for rank in ranks if self._candidates_at(rank).has_begun(Kept.HOME)]
-        # A time limit needs the speed, which is known only at the rank of the rounds.
-        usual = received.lora_rank if context.config.max_personalization_seconds else self._global_rank
-        self._rank = min(begun, default=usual)
+        begun = Candidates(context, folder, received.scaling).begun_rank(Kept.HOME, own=received.lora_rank)
+        self._rank = begun or max(received.lora_rank, min(self._global_rank, _highest_rank(context.config)))
         self._progress = ProgressReporter(context.config.state_dir, context.seconds_per_step)
         self._compares = context.loaded.num_test_examples > too_few_to_compare(has_local_pass=True)
         self._located: dict[str, Evaluate] = {Kept.TOGETHER: received}
         self._losses: dict[float, Sequence[float]] = {}
         self._notes: list[str] = []
-        self._has_stepped = False  # in the current attempt at a run
 
     async def run(self) -> Gain:
         """Write the output folder and the page, and return the gain. Raises TaskFailed or TrainerDied."""
@@ -74,11 +76,9 @@ class LocalPass:
 
     @property
     def _candidates(self) -> Candidates:
-        return self._candidates_at(self._rank)
-
-    def _candidates_at(self, rank: int) -> Candidates:
         received = self._received
-        return Candidates(self._context, self._folder, received.scaling, rank if rank > received.lora_rank else 0)
+        raised_rank = self._rank if self._rank > received.lora_rank else 0
+        return Candidates(self._context, self._folder, received.scaling, raised_rank)
 
     async def _run(self) -> Gain:
         own, alone = self._stages()
@@ -153,21 +153,26 @@ class LocalPass:
         held = SiteAdapter(*await asyncio.to_thread(read_result, received, self._context.spec))
         while True:
             start = await asyncio.to_thread(with_slice_of, self._rank, held, scaling=received.scaling)
-            try:
-                return start, await self._train(Kept.HOME, start, stage, "training on at home")
-            except (TaskFailed, TrainerDied) as error:
-                if self._rank == received.lora_rank or not self._lacks_memory(error):
-                    raise
+            if self._rank == received.lora_rank:
+                return start, await self._train(Kept.HOME, start, stage, _PHASE)
+            if (update := await self._train_if_it_fits(start, stage)) is not None:
+                return start, update
             await asyncio.to_thread(self._candidates.delete_checkpoints, Kept.HOME, stage)
             too_high = self._rank
-            self._rank = ranks_to_try(own=received.lora_rank, whole=too_high)[1]
-            self._progress.answer(
-                f"Rank {too_high} does not fit in memory, so the local pass trains rank {self._rank}."
-            )
+            self._rank = next_lower(too_high, own=received.lora_rank)
+            self._progress.answer(report.NO_MEMORY.format(too_high, self._rank))
 
-    def _lacks_memory(self, error: TaskFailed | TrainerDied) -> bool:
-        """Without a GPU, the kernel kills a trainer that lacks memory. Other kills rarely precede the first step."""
-        return error.word == "out_of_memory" if isinstance(error, TaskFailed) else not self._has_stepped
+    async def _train_if_it_fits(self, start: SiteAdapter, stage: Stage) -> Adapter | None:
+        """The kernel kills a trainer that lacks main memory, so a second death counts as out of memory."""
+        for _ in range(2):
+            try:
+                with suppress(TrainerDied):
+                    return await self._train(Kept.HOME, start, stage, _PHASE)
+            except TaskFailed as error:
+                if error.word != "out_of_memory":
+                    raise
+                break
+        return None
 
     async def _add_baselines(self, stage: Stage | None, choice: Choice) -> Choice:
         """Add the base model and any local-only adapter to the candidates, and return the final choice."""
@@ -191,12 +196,7 @@ class LocalPass:
     async def _train(self, name: Kept, start: SiteAdapter, stage: Stage, phase: str) -> Adapter:
         if not self._candidates.is_trained(name, stage):
             self._progress.begin(phase, [stage.plan.local_steps])
-        self._has_stepped = False
-        return await self._candidates.train(name, start, stage, self._on_step)
-
-    def _on_step(self, step: int) -> None:
-        self._has_stepped = True
-        self._progress.at(0, step)
+        return await self._candidates.train(name, start, stage, lambda step: self._progress.at(0, step))
 
     def _drop_diverged(self, name: Kept, error: TaskFailed) -> None:
         """Leave out a candidate whose training or validation loss is not finite. Raises any other error again."""
@@ -231,3 +231,13 @@ class LocalPass:
             title=TITLES[kept],
         )
         write_personalized(context.output, contents, context.past)
+
+
+def _highest_rank(config: WorkerConfig) -> int:
+    """Return the highest rank to try, or 0 with a time limit, which needs the speed that the rounds have measured."""
+    if config.max_personalization_seconds:
+        return 0
+    with suppress(ConfigError):
+        if (probe := read_probe(config.state_dir / PROBE_FILE)) and probe.proposal:
+            return min(probe.proposal.lora_rank, config.policy.max_rank)
+    return config.policy.max_rank
