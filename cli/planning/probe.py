@@ -106,6 +106,7 @@ async def probe(
                 answer = await run_measurements(
                     ProbeContext(settings, handshake, measuring.steps, trainer), space, screen
                 )
+            trainer.turns.give_back()  # joining goes on in this process, and would wait for its own lock
         found = ProbeReport(settings, space, answer, _save_probe(settings, handshake, space, answer), handshake)
     if format == "json":
         print(json.dumps(as_json(found), indent=2))
