@@ -32,6 +32,7 @@ _NEWER_SETTINGS = frozenset(
 _NEWER_COLUMNS = frozenset({"audio_column", "chosen_column", "rejected_column", "decimal_separator"})  # likewise
 _NEWER_COLUMNS |= {"documents", "batch_by_length", "system_message", "split_column", "include", "exclude"}
 _NEWER_COLUMNS |= {"reasoning_column", "option_columns", "json_columns", "answer_form", "enable_thinking"}
+_PLACEMENT = {"offload"}  # changes an update only by rounding, and older releases lack it
 # Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
 _VOLATILE_FIELDS = (
     *("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds"),
@@ -71,7 +72,7 @@ def compute_data_stamp(config: WorkerConfig, task: str) -> str:
         return ""
     files += [file_of(config.data.opt_out.expanduser())] if config.data.opt_out else []
     seen = [[str(path), path.stat().st_mtime_ns, path.stat().st_size] for path in files if path.is_file()]
-    dumped = config.model_dump(mode="json", include={"model", "data"})
+    dumped = config.model_dump(mode="json", include={"model", "data"}, exclude={"model": _PLACEMENT})
     for key in _NEWER_COLUMNS - config.data.model_dump(exclude_defaults=True).keys():
         del dumped["data"][key]
     dumped["data"]["chat"] = bool(config.data.chat)  # unset is false in older releases
@@ -127,7 +128,7 @@ def checkpoint_name(work: str, config: WorkerConfig, num_examples: int) -> str:
     listed_at = listed.stat().st_mtime_ns if listed and listed.exists() else 0
     unset = {key for key in ("split_column", "include", "exclude") if not getattr(config.data, key)}  # 0.7.0 lacks them
     settings = config.model_dump_json(
-        include={"model": True, "data": True, "policy": {"privacy"}}, exclude={"data": unset}
+        include={"model": True, "data": True, "policy": {"privacy"}}, exclude={"model": _PLACEMENT, "data": unset}
     )
     return hashlib.sha256(f"{work} {num_examples} {listed_at} {settings}".encode()).hexdigest()
 
