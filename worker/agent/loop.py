@@ -60,15 +60,14 @@ from raflora.worker.agent.guard import policy, validation
 from raflora.worker.agent.guard.report_offer import (
     SENDS_PREPROCESSING,
     SENDS_RETENTION,
-    has_enough_to_score,
     is_summing,
     offered_layer,
     offered_reports,
     preprocessing_to_send,
-    scores_answers,
     sends_retention,
     summary_to_send,
     summary_to_sum,
+    will_score,
 )
 from raflora.worker.agent.lease import LeaseLost, keep_alive
 from raflora.worker.agent.messages import (
@@ -286,9 +285,7 @@ class Agent:
         profile = _profile_of(settled, told, max_rank, sends_statistics=bool(layer or sends_sketch), of_sums=is_private)
         profile = replace(profile, min_round_examples=policy.min_round_examples(config, handshake))
         profile = replace(profile, batched_examples=loaded.batched_examples if config.policy.privacy is None else 0)
-        if scores_answers(offer, loaded.preprocessing):
-            is_enough = is_private or has_enough_to_score(config.policy, loaded.num_test_examples)
-            profile = replace(profile, scores_answers=is_enough)
+        profile = replace(profile, scores_answers=will_score(offer, config.policy, loaded, is_private=is_private))
         data = summary_to_send(offer, config.policy, loaded.summary)
         summed = None
         if (sums := is_summing(config, handshake)) and (

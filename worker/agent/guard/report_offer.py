@@ -26,6 +26,7 @@ from raflora.common.tasks import Input, task_spec
 from raflora.worker import egress
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.config import SitePolicy, WorkerConfig
+from raflora.worker.trainer_protocol import Loaded
 
 SENDS_PREPROCESSING = "; preprocessing settings"  # marks a join in the egress log, so it must not change
 SENDS_RETENTION = "; offers retention counts"  # likewise
@@ -90,12 +91,14 @@ def scores_answers(offer: ReportOffer, used: Preprocessing | None) -> bool:
     return ANSWER_SUMS.name in offer.sent and used is not None and used.prompt_format != PLAIN_TEXT
 
 
-def has_enough_to_score(policy: SitePolicy, num_test_examples: int) -> bool:
-    """Return whether exact answer scores of so many records may leave the site. If not, log that."""
-    fewest = max(policy.min_class_records, policy.min_cell_size, policy.min_examples)
-    if num_test_examples < fewest:
-        log.info("too few test records to send answer scores", test_records=num_test_examples, fewest=fewest)
-    return num_test_examples >= fewest
+def will_score(offer: ReportOffer, policy: SitePolicy, loaded: Loaded, *, is_private: bool) -> bool:
+    """Return whether a join offers answer scores. Without noise, they need enough test records."""
+    if not scores_answers(offer, loaded.preprocessing):
+        return False
+    fewest = 0 if is_private else max(policy.min_class_records, policy.min_cell_size, policy.min_examples)
+    if loaded.num_test_examples < fewest:
+        log.info("too few test records to send answer scores", test_records=loaded.num_test_examples, fewest=fewest)
+    return loaded.num_test_examples >= fewest
 
 
 def reason_to_withhold(config: WorkerConfig) -> str:
