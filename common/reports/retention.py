@@ -56,7 +56,7 @@ class Retention:
         parts = (f"{skill} {count_text(kept, of=base)}" for skill, base, kept in self.by_skill)
         counts = (
             f"{subject} keeps {sum(self.kept)} of the base model's {sum(self.base)} right answers to built-in, "
-            f"model-written questions: {', '.join(parts)}."
+            f"model-written questions, which are no safety test: {', '.join(parts)}."
         )
         return (counts, WARNING) if self.has_clear_loss else (counts,)
 

@@ -76,7 +76,7 @@ def retention_warning(gain: Gain) -> list[str]:
 def _retention_lines(retention: Retention | None) -> list[str]:
     if retention is None:
         return []
-    rows = [("Built-in questions (model-written)", "base model right", "your model keeps")]
+    rows = [("Built-in questions (model-written, no safety test)", "base model right", "your model keeps")]
     rows += [(skill.capitalize(), str(base), count_text(kept, of=base)) for skill, base, kept in retention.by_skill]
     return [f"{title:<34}{base:>18}{kept:>18}" for title, base, kept in rows]
 
