@@ -41,6 +41,7 @@ from raflora.worker.trainer.loss_scale import kept_loss_scale
 from raflora.worker.trainer.model.adapter import AdaptedModel, freeze_token_layers, live_factors, set_dropout
 from raflora.worker.trainer.model.core_with_slice import fused_cores, moment_sums
 from raflora.worker.trainer.model.frozen_head import head_frozen
+from raflora.worker.trainer.model.shared_tokens import shared_tokens
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
 from raflora.worker.trainer.optim.step import StepOptions, muon_steps
@@ -167,6 +168,7 @@ def train(
         with_callback(trainer, ReplayStep(trainer, options.replay, group)) if options.replay else nullcontext(),
         frozen_by_plan(model, plan),
         fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules
+        shared_tokens(model.base) if group.size == 1 and not moment_sums(model.remainder) else nullcontext(),
         kept_loss_scale(trainer, model),
         adjusted as full_loss,
         _steps(trainer, model, plan, options, full_loss) as parts,

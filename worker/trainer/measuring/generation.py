@@ -15,6 +15,7 @@ import torch
 from transformers import GenerationConfig, StoppingCriteria, StoppingCriteriaList
 
 from raflora.worker.readers.rows import DataError
+from raflora.worker.trainer.model.shared_tokens import shared_tokens
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.tasks.language.replies import Answer, AnswerReader
 from raflora.worker.trainer.tasks.task import longest_input
@@ -147,7 +148,7 @@ def generate_answers(
     outputs = [Answer("")] * len(prompts)
     were_cut = [False] * len(prompts)
     batches = _batches([len(prompt) for prompt in prompts], batch)
-    with evaluation_mode(model.live), default_generation_config(model.base):
+    with evaluation_mode(model.live), default_generation_config(model.base), shared_tokens(model.base):
         for done, numbers in enumerate(batches):
             ids, mask = _padded([prompts[n][-room:] for n in numbers], pad_id, model.device, on_left=True)
             criteria = StoppingCriteriaList([_TokenCallback(partial(report, done, len(batches), 0.0))])

@@ -9,7 +9,7 @@ from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOption
 from raflora.worker.trainer.modes import adapters_off
 from raflora.worker.trainer.training import Report
 
-BATCH = 32
+BATCH = 64  # all questions at once, since every new token of a batch reads all weights
 
 
 class RetentionCheck:

@@ -36,7 +36,7 @@ class NeededTokens:
         reads_first = kind in ENCODERS and type(base).__name__.endswith(_CLASSIFIERS)
         is_known = kind in (*ENCODERS, *DECODERS) and not getattr(base.config, "chunk_size_feed_forward", 0)
         for layer in layers if is_known else ():
-            for name, module in _per_token_modules(layer, in_adapters=in_adapters):
+            for name, module in per_token_modules(layer, in_adapters=in_adapters):
                 is_shared = layer is not layers[-1] or not _READ_BY_OTHER_TOKENS.isdisjoint(name.split("."))
                 has_adapter = type(module) is not nn.Linear
                 needed = partial(self._forward, module.forward, reads_first and not is_shared, has_adapter)
@@ -67,12 +67,12 @@ class NeededTokens:
         return found.new_zeros(len(rows), found.shape[1]).index_copy_(0, indices, found).view(*inputs.shape[:2], -1)
 
 
-def _per_token_modules(parent: nn.Module, *, in_adapters: bool) -> Iterator[tuple[str, nn.Module]]:
+def per_token_modules(parent: nn.Module, *, in_adapters: bool) -> Iterator[tuple[str, nn.Module]]:
     """Yield the outermost submodules that may skip tokens, with their names relative to `parent`."""
     for name, module in parent.named_children():
         is_frozen_linear = type(module) is nn.Linear and not module.weight.requires_grad
         if is_frozen_linear or (in_adapters and (name in _FEED_FORWARD or hasattr(module, "lora_A"))):
             yield name, module
         else:
-            inner = _per_token_modules(module, in_adapters=in_adapters)
+            inner = per_token_modules(module, in_adapters=in_adapters)
             yield from ((f"{name}.{rest}", found) for rest, found in inner)

@@ -14,6 +14,7 @@ from transformers import GenerationConfig, LogitsProcessor, LogitsProcessorList
 from raflora.worker.trainer.general_chat import GeneralChat
 from raflora.worker.trainer.measuring.generation import default_generation_config
 from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.model.shared_tokens import shared_tokens
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
 from raflora.worker.trainer.replay.openings import draw_opening
 from raflora.worker.trainer.replay_step import Conversations
@@ -36,7 +37,12 @@ def write_conversations(model: AdaptedModel, chat: GeneralChat, seeds: Sequence[
     wanted = min(_MAX_TOKENS, max(_MIN_TOKENS + len(chat.tokens(chat.before_answer)), length - len(beginning)))
     room = min(wanted, longest_input(model.base) - len(beginning))
     settings = GenerationConfig(max_new_tokens=room, do_sample=False, use_cache=True)  # type: ignore[no-untyped-call]
-    with evaluation_mode(model.live), adapters_off(model.live, with_saved=True), default_generation_config(model.base):
+    with (
+        evaluation_mode(model.live),
+        adapters_off(model.live, with_saved=True),
+        default_generation_config(model.base),
+        shared_tokens(model.base),
+    ):
         tokens = model.base.generate(
             input_ids=beginnings,
             attention_mask=torch.ones_like(beginnings),
