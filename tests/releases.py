@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Mapping
@@ -42,6 +43,11 @@ class Release:
             return dict(os.environ)
         others = {name: text for name, text in os.environ.items() if name != TRAINERS_VARIABLE}
         return {**others, "PYTHONPATH": f"{self.source}:{ROOT / 'tests/startup'}"}
+
+    def remove_unknown_settings(self, file: Path) -> None:
+        """Make a worker's settings, as today's joining writes them, readable for this release."""
+        known = re.findall(r"(?m)^    (\w+):", (self.source / "worker/config.py").read_text())
+        file.write_text(re.sub(r"(?m)^(\w+) = .*\n", lambda line: line[0] * (line[1] in known), file.read_text()))
 
     def run(self, *arguments: str) -> str:
         """What a verb that ends by itself printed; it must succeed."""

@@ -247,6 +247,8 @@ async def test_a_secure_sum_with_an_older_worker_says_that_it_lacks_step_weights
     async with serving(config):
         sizes = {"a": 288, "b": 192, "c": 96}
         first, *others = [await joined(run, *site, "home=off", "compared_prompts=0") for site in sizes.items()]
+        if has_older:
+            older.remove_unknown_settings(Path("a.toml"))
         started = asyncio.to_thread(older.run, "worker", "--config", "a.toml") if has_older else work(first)
         await asyncio.gather(started, *map(work, others))
     assert [len(record.contributions) for record in stored(config).history] == [3]

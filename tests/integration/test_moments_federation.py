@@ -236,20 +236,13 @@ async def test_a_leakage_test_at_all_sites_warns_before_a_whole_epoch(tmp_path, 
     assert "covered 2 of the 3 parts of an epoch" in capsys.readouterr().out
 
 
-def remove_newer_settings(file, *newer):
-    """Remove these settings, and those that 0.6.0 lacks."""
-    newer += ("batch_by_length", "option_columns", "json_columns", "answer_form", "enable_thinking")
-    newer += ("may_send_answer_scores", "may_send_loss_spread")
-    file.write_text("".join(line for line in file.read_text().splitlines(True) if not line.startswith(newer)))
-
-
 @pytest.fixture
 def older(tmp_path):
     """Run a worker of 0.5.0, with the settings that it knows."""
     release = release_of("edd238b4", tmp_path / "release", "0.5.0")
 
     async def start(file):
-        remove_newer_settings(file, "may_send_input_moments", "may_send_basis_sketch")
+        release.remove_unknown_settings(file)
         await asyncio.to_thread(release.run, "worker", "--config", str(file))
 
     return start
@@ -302,7 +295,7 @@ async def test_an_upgraded_worker_sends_nothing_that_holds_token_layers(
     unsent = []
 
     async def upgraded(file):
-        remove_newer_settings(file)
+        release.remove_unknown_settings(file)
         environment = {**release.environment, FAILPOINTS_VARIABLE: f"kill@upload.beginning:{upload}"}
         command = release.command("worker", "--config", str(file))
         killed = await asyncio.to_thread(subprocess.run, command, env=environment, check=False)
@@ -328,7 +321,7 @@ async def test_a_worker_without_recipe_5_is_told_to_upgrade_and_can_then_join(tm
     release = release_of("4139465c", tmp_path / "release", "0.6.0")
 
     async def upgraded(file):
-        remove_newer_settings(file)
+        release.remove_unknown_settings(file)
         command = release.command("worker", "--config", str(file))
         old = await asyncio.to_thread(subprocess.run, command, env=release.environment, capture_output=True, text=True)
         assert old.returncode
@@ -346,6 +339,7 @@ async def test_a_worker_that_trains_token_layers_is_warned_or_refused(flags, tmp
     release = release_of("72f3baf0", tmp_path / "release", "0.7.0")
 
     async def upgraded(file):
+        release.remove_unknown_settings(file)
         command = release.command("worker", "--config", str(file))
         old = await asyncio.to_thread(subprocess.run, command, env=release.environment, capture_output=True, text=True)
         said = " ".join((old.stdout + old.stderr).split())
