@@ -19,6 +19,7 @@ from raflora.cli.support.base_location import named_base
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.site_model import adapter_in, settings_behind
 from raflora.common.errors import ConfigError
+from raflora.common.system.memory import paused_collection
 from raflora.common.tasks import IMAGE_TEXT, Input, Target, task_spec
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.config import CUSTOM, DataConfig, ModelConfig
@@ -271,8 +272,9 @@ def inference_of(export: Export, base: BaseModelOptions, *, batch_size: int, max
         found = error.errors()[0]
         raise ConfigError(f"{'.'.join(map(str, found['loc'])) or 'model'}: {found['msg']}") from None
     try:
-        from raflora.worker.prediction.model import ExportedModel  # noqa: PLC0415 - needs torch
-        from raflora.worker.prediction.predictor import Inference  # noqa: PLC0415
+        with paused_collection():
+            from raflora.worker.prediction.model import ExportedModel  # noqa: PLC0415 - needs torch
+            from raflora.worker.prediction.predictor import Inference  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise ConfigError(f"predictions need {error.name}: pip install 'raflora[worker]'") from None
     adapter = None if merged else folder
