@@ -157,18 +157,23 @@ async def data_lines(
     lines = [*_counts(found.summary, class_names(task, handshake.model.labels), task)]
     if found.opt_outs:
         lines.append(found.opt_outs if found.opt_outs.endswith(": 0") else f"! {found.opt_outs}")
-    if found.num_test_groups < MIN_TEST_UNITS and not config.evaluator:
-        lines.append(
-            f"! {too_few_to_audit(found.num_test_groups, unit_in(config))}; raise data.holdout now, or set data.test"
-        )
-    few = too_few_to_compare(has_local_pass=handshake.has_recipe_5 and task_spec(task).writes_answers)
-    if found.num_test_groups <= few and not (config.evaluator or config.data.has_groups):
-        lines.append(f"! a comparison with training alone needs more than {few} test records")
+    lines += _test_split_lines(config, handshake, found.num_test_groups)
     lines += [f"! {note}" for note in found.notes]
     lines += [f"! {line}" for line in sketch_refusal(config, handshake, found.per_rank, config.rank)]
     if found.example:
         lines += [Line("one example as the model reads it, with the trained tokens in [[ ]]:"), Line(found.example)]
     return printable([*lines, *_system_message_lines(config, found)])
+
+
+def _test_split_lines(config: WorkerConfig, handshake: HandshakeResult, num_tested: int) -> Iterator[str]:
+    """Say in one line what the test split is too small for."""
+    if num_tested >= MIN_TEST_UNITS or config.evaluator:
+        return
+    reasons = [too_few_to_audit(num_tested, unit_in(config))]
+    few = too_few_to_compare(has_local_pass=handshake.has_recipe_5 and task_spec(handshake.model.task).writes_answers)
+    if num_tested <= few and not config.data.has_groups:
+        reasons.append(f"a comparison with training alone needs more than {few} test records")
+    yield f"! {'; '.join(reasons)}; raise data.holdout now, or set data.test"
 
 
 def _system_message_lines(config: WorkerConfig, found: Previewed) -> Iterator[str]:

@@ -34,7 +34,8 @@ class GpuChoice:
         card = f"A GPU of {human_bytes(self.gpu.memory_bytes)}"
         needed = human_bytes(self.footprint.total_bytes)
         if not self.rank:
-            return f"{card} is too small: the least that a step takes is about {needed}."
+            reserve = ", and ranks.memory_share keeps a reserve" * (self.footprint.total_bytes <= self.gpu.memory_bytes)
+            return f"{card} is too small: a step takes at least {needed}{reserve}. Try fewer tokens or a smaller model."
         setting = self.setting
         how = [f"{setting.quantization} weights"] * (setting.quantization != "none")
         how += ["gradient checkpointing"] * setting.gradient_checkpointing

@@ -20,7 +20,7 @@ def training_lines(status: status_pb2.FederationStatus) -> Iterator[Text]:
     if not status.HasField("training"):
         return
     yield Text()
-    yield Text(f"Learning rate: {status.learning_rate:.3g}")
+    yield Text(f"Learning rate: {status.learning_rate:.3g}{_place_in_schedule(status)}")
     if shows_verdict(status) and not status.verdict.never_evaluated:  # that comes first on the screen
         yield verdict_line(status.verdict, with_next_step=not status.HasField("summary"))
     if status.HasField("warm_start"):
@@ -34,6 +34,13 @@ def training_lines(status: status_pb2.FederationStatus) -> Iterator[Text]:
         discarded = status.discarded_kept_rounds
         kept = ", ".join(f"{number} (discarded)" if number in discarded else str(number) for number in shown)
         yield Text(f"Rounds kept for `raflora rollback`: {earlier}{kept}", style="dim")
+
+
+def _place_in_schedule(status: status_pb2.FederationStatus) -> str:
+    if status.has_finished:
+        return " in the last round"
+    final = status.training.final_learning_rate
+    return f", decaying to {final:.3g}" * (final < status.learning_rate)
 
 
 def verdict_line(verdict: status_pb2.Verdict, *, with_next_step: bool = True) -> Text:
