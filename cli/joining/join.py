@@ -89,7 +89,7 @@ _PROXY_SECONDS = 30.0
 _TOKEN_FILE = "coordinator.join_token_file"  # noqa: S105
 _EPSILON = "policy.privacy.epsilon"
 _GAIN = "policy.may_send_gain"
-_SHORT_GAIN = "your own scores alone and together, readable even with secure aggregation"
+_SHORT_GAIN = "your gain (scores alone and together), readable even with secure aggregation"
 _MAX_LENGTH = "data.max_length"
 _FOLLOWING = {
     "data.train": ("data.one_hot", "data.group_by", "data.include"),

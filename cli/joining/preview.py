@@ -314,7 +314,7 @@ def consent_settings(config: WorkerConfig, handshake: HandshakeResult) -> list[s
 def _final_reports(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
     policy = config.policy
     if policy.may_send_gain and policy.may_send_metrics:
-        yield Line(disclosure.GAIN, "your own scores alone and together", reader=_READABLE)
+        yield Line(disclosure.GAIN, "your gain (scores alone and together)", reader=_READABLE)
     if offers_retention(config, handshake):
         full = f"{disclosure.RETENTION} (to decline: --set policy.may_send_retention=false)"
         yield Line(full, "scores on built-in questions", reader=_READABLE)
@@ -368,7 +368,7 @@ def _listed_words(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
         yield Line(
             "! this federation also trains the layers that see only the token, from which words are listed most "
             "directly (to decline: --set policy.may_train_token_layers=false)",
-            "! The trained token layers reveal words most directly.",
+            "! This federation also trains the first layers, whose updates list words most directly.",
         )
 
 

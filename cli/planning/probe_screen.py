@@ -203,7 +203,7 @@ def _advice(found: ProbeReport) -> Iterator[str]:
     for setting in _to_set(found.settings, proposal):
         yield f"set in worker.toml: {setting}"
     file = found.settings.state_dir.absolute() / FILE_NAME
-    yield f"written to {file}; a worker with rank = 0 will use rank {proposal.lora_rank} at its next start"
+    yield f"written to {file}; a worker that starts with rank = 0 offers rank {proposal.lora_rank}"
 
 
 def _is_noise(found: ProbeReport, proposal: Proposal) -> bool:

@@ -343,7 +343,7 @@ def _after_improvement(state: State, score: MainScore, verdict: Verdict, export:
     may_improve = verdict.trend is Trend.IMPROVING and not any(site_claims(state))  # a privacy budget is spent by now
     if trivial_answers(state):
         longer = (f"If the data is sound, train for longer: `{verdict.command}`.",) * may_improve
-        checks = ("Check that the questions hold what the answers need. Each site can read its `comparison.html`.",)
+        checks = ("Each site can read the answers in its `comparison.html`. Do the questions lack needed facts?",)
         return Answer("Do not use this adapter yet", (*checks, *longer), "raflora data", True)
     if may_improve:
         details = (

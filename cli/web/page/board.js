@@ -2,6 +2,7 @@
 
 import { el } from "./dom.js";
 import { table } from "./lists.js";
+import { caution } from "./summary.js";
 import { capital, count, counted, known, measure, NOTHING, scoreFigure, share, unbroken } from "./words.js";
 
 const MAX_SITES = 6; // more would not fit on the page
@@ -15,7 +16,7 @@ export function boardPage(glance, participants) {
     "div",
     { id: "board" },
     section("What was trained, and by whom", el("p", {}, training(glance, trainers))),
-    quality && section("How good it is", headline(quality), glance.score && result(glance, trainers),
+    quality && section("How good it is", headline(quality), caution(glance), glance.score && result(glance, trainers),
       glance.retention.length > 0 && el("p", {}, withoutCommands(glance.retention.join(" ")))),
     trainers.length > 0 && section("Each site alone and together", bySite(glance, trainers)),
     protection && section("What protects the data", headline(protection),
@@ -107,7 +108,7 @@ function bySite({ site_scores: own }, trainers) {
     table(columns, shown.map((site) => columns.map(([, , cell]) => cell(site)))),
     el("p", { class: "faint" },
       metrics.length
-        ? `${metrics.length > 1 ? "Scores" : metrics[0]}. Each site ran this test itself, so its figures can differ from those above. "Alone" is trained on that site's records only.`
+        ? `${metrics.length > 1 ? "Scores" : metrics[0]}. Each site ran its own test, so its records and figures can differ from those above. "Alone" is trained on that site's records only.`
         : "No site has reported a comparison with training alone.",
       shown.some((site) => known(site.gain?.base)) && " The personalized model has had one more pass over them.",
       trainers.length > shown.length && ` The next page lists all ${count(trainers.length)} sites.`),

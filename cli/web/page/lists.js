@@ -82,7 +82,7 @@ export function siteView({ sites, parts, id, rounds, look }) {
       el("h2", {}, "Evaluation at this site"), el("div", { class: "pair" }, scoreCharts(pointsOf(evaluated), "all", look(2), "this site"))),
     el("section", { class: "card", id: "left" },
       el("h2", {}, "What left this site"),
-      el("p", {}, `${counted(sent.length, "update")} (${bytes(sum(sent, "bytes"))} of trained LoRA factors) and ${counted(evaluated.length, "evaluation")} (metrics only). `,
+      el("p", {}, `${counted(sent.length, "update")} (${bytes(sum(sent, "bytes"))} of trained LoRA factors) and ${counted(site.evaluations, "evaluation")} (metrics only). `,
         "The records themselves are not sent. The site's egress log, egress.jsonl, lists the same digests."),
       table(
         [["Round"], ["Rank", true], ["Examples", true], ["Sent", true], ["Duration", true], ["Training loss", true], ["Evaluation"], ["SHA-256 of the update"]],

@@ -5,6 +5,7 @@ import { el, said } from "./dom.js";
 import { changesCard, facts } from "./now.js";
 import { inexactCounts, table } from "./lists.js";
 import { resultCards } from "./reports.js";
+import { caution } from "./summary.js";
 import { bytes, capital, count, counted, methodAndRank, NOTHING } from "./words.js";
 
 // For a coordinator of an earlier release, which does not list what it asks for.
@@ -20,6 +21,7 @@ export function adapterView({ glance, adapters }) {
   }
   const isBestNewest = glance.best && glance.best.round === glance.adapter_round;
   return [
+    caution(glance),
     adapter("h1", "Latest adapter", adapters.newest),
     glance.best && !isBestNewest && adapter("h2", "Best adapter so far", adapters.best),
     el("p", { class: "faint" }, said("Use `raflora export` for a different rank, a merged model or vLLM.")),

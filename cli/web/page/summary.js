@@ -6,6 +6,11 @@ import { unbroken } from "./words.js";
 export const summaryCards = ({ answers, gains }) =>
   answers.length > 0 && el("div", { class: "answers", id: "summary" }, answers.map((each, place) => answer(each, place === 0 && gains)));
 
+// What must be settled before anyone uses a finished federation's adapter, for the pages that have no summary cards.
+export function caution({ answers: [, , next], verdict }) {
+  return verdict.kind === "done" && next?.needs_attention && el("p", { class: "note" }, el("b", {}, `${next.headline}.`));
+}
+
 const paragraph = (sentence) => el("p", {}, said(unbroken(sentence)));
 
 const answer = ({ question, headline, details, more, command, needs_attention: needsAttention }, gains) =>

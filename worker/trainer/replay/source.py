@@ -101,9 +101,8 @@ class ReplaySource:
 def log_limits(*, is_chat_model: bool, is_noised: bool) -> None:
     """Say where a federation's replay does not apply at this site."""
     if not is_chat_model:
-        log.info(
-            "no replay, and no check of forgetting", why="they need causal-lm and the base model's own chat template"
-        )
+        why = "they need a base model with its own chat template, and the task causal-lm"
+        log.info("no replay, and no check of forgetting", why=why)
     elif is_noised:
         why = "a private round adds up only clipped gradients of the records; personalization uses replay"
         log.warning("no replay in this site's rounds, so the global adapter may forget more", why=why)
