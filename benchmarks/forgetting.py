@@ -2,7 +2,7 @@
 
 Three sites of ranks 4, 8 and 16 train SmolLM2-135M-Instruct at the global rank 16, and the first makes its local pass.
 
-  quickstart    the README's chats, passes and learning rate
+  quickstart    the README's chats, in six passes at three times the default learning rate
   medquad       800 questions of three websites, in three passes
 
 An arm is `base`, or `default` with any words of data_sizes.py, such as `training.replay=false` or `secure`.

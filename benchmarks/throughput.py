@@ -4,7 +4,7 @@
 
 All arms make one pass over the same chats with LoRA of rank 8 on all linear layers, in float32, and train on the same
 tokens: those of the answers. The model has the tokenizer and the layer sizes of SmolLM2-135M, and `--layers 30` gives
-it all layers. The worker also trains the default recipe's core matrices, with Muon and input moments. With packing, trl
+it all layers. The worker also trains recipe 4's core matrices, with Muon and input moments. With packing, trl
 gets about as many tokens per step as the others.
 """
 

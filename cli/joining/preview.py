@@ -366,9 +366,9 @@ def _listed_words(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
     )
     if not freezes_token_layers(config.policy, handshake) and handshake.protection is not Protection.PRIVATE:
         yield Line(
-            "! this federation also trains the layers that see only the token, from which words are listed most "
+            "! this federation does not freeze the layers that see only the token, from which words are listed most "
             "directly (to decline: --set policy.may_train_token_layers=false)",
-            "! This federation also trains the first layers, whose updates list words most directly.",
+            "! Layers that see only the token are not frozen. Their updates list words most directly.",
         )
 
 

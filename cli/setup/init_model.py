@@ -98,6 +98,9 @@ class ModelOptions:
     """For a translation: the code of the source language, as the model spells it: de, de_DE or deu_Latn."""
     target_language: str = ""
     """For a translation: the code of the target language."""
+    target_modules: tuple[str, ...] = ()
+    """Layers to adapt, by name suffix or pattern: q_proj,v_proj. Fewer train faster. Default: all linear layers. The
+    first worker that joins checks the names."""
 
 
 @dataclass(frozen=True)
@@ -129,6 +132,8 @@ def model_sections(subject: ModelOptions, *, ask: bool = False) -> ModelSections
         subject = prompt_for_model()
     if not subject.model and (subject.task or subject.labels or subject.head):
         raise ConfigError("--task, --labels and --head need a base model; name it with --model")
+    if not subject.model and subject.target_modules:
+        raise ConfigError("--target-modules needs a base model; name it with --model")
     if not subject.model and (subject.target or subject.language or subject.source_language or subject.target_language):
         raise ConfigError("--target and --language need a base model; name it with --model")
     if not subject.model:
@@ -172,7 +177,7 @@ def _settings_of(subject: ModelOptions) -> ModelSections:
         *([_PREFER_CHAT] if task_spec(task).is_language_model else []),
         "",
         "[adapter]",
-        *_target_lines(layers, task),
+        *_target_lines(layers, task, _split(subject.target_modules)),
         *([head] if head else []),
     ]
     note = _experts_note(layers, about)
@@ -254,7 +259,9 @@ def _wide_layers(model: str, order: ModelOrder, about: ModelMetadata) -> Adapted
     return replace(layers_by_width(widths, about.narrowest), per_rank=per_rank, expert_share=shapes.expert_share)
 
 
-def _target_lines(layers: AdaptedLayers, task: str) -> list[str]:
+def _target_lines(layers: AdaptedLayers, task: str, given: tuple[str, ...]) -> list[str]:
+    if given:
+        return [f"target_modules = {_toml_value(given)}"]
     if task == IMAGE_TEXT:
         line = f"target_modules = {_toml_value(layers.targets)}  # the vision tower stays frozen"
         return [line] if layers.is_checked else [line, _UNCHECKED]

@@ -87,6 +87,8 @@ def read_folder(folder: Path) -> AdapterFolder:
 def warm_sections(folder: AdapterFolder, subject: ModelOptions) -> ModelSections:
     """Return the [model] section and the start of [adapter]. What `subject` omits is taken from the folder."""
     given = folder.given
+    if subject.target_modules:
+        raise ConfigError(f"--target-modules: a warm start adapts the layers of {given.name}; leave the option out")
     if not (model := subject.model or given.base_model):
         raise ConfigError(f"{given.name}: does not name its base model; name it with --model")
     check_base_name(given, str(Path(model).resolve()) if Path(model).is_dir() and not Path(model).name else model)

@@ -155,6 +155,8 @@ async def test_the_overview_the_record_and_the_status_open_with_the_same_answers
         overview = look_at_overview(browser, page.url, mode, "finished")
         headline = " ".join(browser.text(".answer .headline").split())
         _, *proposed = browser.text(".answer pre").split()
+        next_step = browser.text(".answer:nth-child(3) .headline")
+        is_warning = has(browser, ".answer.look:nth-child(3)")
         record = look_at_record(browser)
     with coordinating(tmp_path):
         status = await run(capsys, "status", "--more", *OPERATOR)
@@ -166,6 +168,7 @@ async def test_the_overview_the_record_and_the_status_open_with_the_same_answers
     assert (" ".join((*proposed, *OPERATOR)) in answers) == (proposed[0] != "docs")
     assert all(each in record for each in (headline, PROTECTION[mode], "north", "south", "west"))
     assert ("Worst site" in record) == ("Worst site" in overview) == (mode == "plain")
+    assert (next_step in record) == is_warning
     assert record.count("Measured in round") == 1
     assert not any(each in record for each in ("raflora ", "undefined", "NaN", "null"))
     assert overview == answers.replace(" ".join(("", *OPERATOR)), "")

@@ -34,6 +34,11 @@ def test_init_writes_a_given_global_rank_and_learning_rate(tmp_path, mode):
     assert (config.adapter.global_rank, config.training.learning_rate) == (12, 7e-3)
 
 
+def test_init_writes_the_given_target_modules(tmp_path):
+    config = settings_of(CoordinatorConfig, init(tmp_path, "--target-modules=q_proj,v_proj", "--target-modules=*.2?.*"))
+    assert config.adapter.target_modules == ("q_proj", "v_proj", "*.2?.*")
+
+
 def test_init_refuses_a_global_rank_above_the_narrowest_layer(tmp_path, capsys):
     init(tmp_path)
     assert main(["init", str(tmp_path / "other"), "--model", str(tmp_path), "--task=causal-lm", "--global-rank=257"])

@@ -107,6 +107,7 @@ def test_added_classes_leave_the_old_logits_and_the_predictions_as_they_are(tmp_
         ({}, ["--model", "WIDER"], r"q_lin is \(16, 16\), but .* the adapter is for another base model"),
         ({}, ["--labels", "no,yes"], "its head has 3 classes"),
         ({}, ["--method", "core"], "the method core has fixed bases"),
+        ({}, ["--target-modules", "q_lin"], "a warm start adapts the layers of"),
     ],
 )
 def test_an_unfit_adapter_is_refused_by_name_and_nothing_is_written(
