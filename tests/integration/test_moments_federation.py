@@ -347,7 +347,9 @@ async def test_a_worker_that_trains_token_layers_is_warned_or_refused(flags, tmp
         if old.returncode:
             await work(settings_of(WorkerConfig, file))
 
-    _, _, rounds = await federate(capsys, ("--recipe", "5", *flags), dict.fromkeys("abc", ()), upgraded, records=96)
+    sites = dict.fromkeys("abc", ())
+    freezing = ("training.freeze_token_layers=true",)
+    _, _, rounds = await federate(capsys, ("--recipe", "5", *flags), sites, upgraded, records=96, overrides=freezing)
     assert [len(each["contributions"]) for each in rounds] == [3, 3]
 
 

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from tiny_models import LLAMA_ORDER, PLAN, random_adapter, same, tiny_llama, word_problems
+from torch.utils.flop_counter import FlopCounterMode
 from trl.kernels import chunked_logprob
 
 from raflora.common.lora.adapter import Adapter, initial_adapter
@@ -19,6 +20,7 @@ from raflora.common.recipe.epoch_parts import part_indices
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import LocalData, load_data
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
+from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.tasks.language import language_trainer
 from raflora.worker.trainer.tasks.language.language_trainer import choose_kernels
 from raflora.worker.trainer.tasks.task import Preparation
@@ -318,3 +320,14 @@ def test_training_and_evaluation_make_no_network_calls(folder: Path, monkeypatch
     site.trained(site.start(), local_steps=1)
     site.evaluated(site.start())
     assert heard == []
+
+
+def test_a_round_computes_shared_tokens_once_and_has_the_same_loss(folder: Path) -> None:
+    site = site_of(folder)
+    task = SliceTask(site.start(), 1.0, {}, {}, PLAN, site.data.train, site.preparation.collator, 0, False, False)
+    with FlopCounterMode(display=False) as shared:
+        _, outcome = train_slice(site.model, task, train, report=lambda *_: None)
+    with FlopCounterMode(display=False) as whole:
+        _, expected = site.trained(site.start())
+    assert outcome.metrics == pytest.approx(expected.metrics, rel=1e-5)
+    assert shared.get_total_flops() < whole.get_total_flops()

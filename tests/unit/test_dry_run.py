@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 from tiny_models import BERT_ORDER, LLAMA_ORDER, MOODS, VIT_ORDER, save_bert, save_vit, tiny_llama
 from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils.flop_counter import FlopCounterMode
 
 from raflora.common.errors import InvalidRequest
 from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
@@ -77,6 +78,17 @@ def test_a_language_model_is_measured_on_as_many_tokens_as_the_settings_allow(tm
     assert (len(setup.example["input_ids"]), len(setup.example["labels"])) == (32, 32)
     assert measure(setup, run(LLAMA_ORDER, 2), ignore).seconds > 0
     assert len(longest_example(setup.model, 64)["input_ids"]) == 40, "the model has no more positions"
+
+
+@pytest.mark.search
+def test_every_copy_of_the_example_is_computed(tmp_path: Path) -> None:
+    setup = bench_of(tiny_llama(tmp_path), LLAMA_ORDER)
+    flops = []
+    for micro_batch in 1, 4:
+        with FlopCounterMode(display=False) as counter:
+            measure(setup, run(LLAMA_ORDER, 2, micro_batch=micro_batch), ignore)
+        flops.append(counter.get_total_flops())
+    assert flops[1] == pytest.approx(4 * flops[0], rel=0.1)
 
 
 @pytest.mark.parametrize("uses_muon", [False, True])

@@ -50,6 +50,7 @@ def train_slice(
     )
     if task.sends_moments:  # only then are Muon's steps whitened, because a whitened core reveals the moments
         collect_moments(model.remainder)
+    options = replace(options, shares_tokens=not task.sends_moments)  # the moments count every token
     outcome = train(model, task.examples, task.plan, collator=task.collator, report=report, options=options)
     update = read_update(model, extra_core_rank=task.extra_core_rank)
     if not task.sends_moments:

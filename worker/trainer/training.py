@@ -122,6 +122,7 @@ class TrainingOptions:
     decays: bool = False  # the learning rate falls linearly to zero after the warmup
     pruning: Pruning | None = None  # train_loss includes its regularizer
     replay: Conversations | None = None
+    shares_tokens: bool = False  # see shared_tokens.py; a probe repeats one example, and must measure the worst case
     momentum: KeptMomentum | None = None
     class_counts: Sequence[int] = ()  # saves counting the labels for the logit adjustment
     stop: TrainerCallback | None = None  # it may end the training early
@@ -168,7 +169,7 @@ def train(
         with_callback(trainer, ReplayStep(trainer, options.replay, group)) if options.replay else nullcontext(),
         frozen_by_plan(model, plan),
         fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules
-        shared_tokens(model.base) if group.size == 1 and not moment_sums(model.remainder) else nullcontext(),
+        shared_tokens(model.base) if options.shares_tokens and group.size == 1 else nullcontext(),
         kept_loss_scale(trainer, model),
         adjusted as full_loss,
         _steps(trainer, model, plan, options, full_loss) as parts,
