@@ -93,6 +93,11 @@ def chat(
         has_history=has_history,
     )
     conversation.images = images
+    _converse(conversation)
+
+
+def _converse(conversation: "_Conversation") -> None:
+    """Handle the messages until the user leaves. An error ends only a piped conversation."""
     for message in _messages():
         if message.strip() in ("/exit", "/quit", "/bye"):
             return

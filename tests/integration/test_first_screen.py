@@ -96,6 +96,8 @@ def look_at_overview(browser: Browser, url: str, mode: str, title: str) -> str:
 
 def look_at_record(browser: Browser) -> str:
     """Check the layout on a phone, then save a screenshot of the printed record and return its first page's text."""
+    next_step = browser.text(".answer:nth-child(3) .headline")
+    is_warning = has(browser, ".answer.look:nth-child(3)")
     browser.look_as(360, HEIGHT, scheme="dark")
     browser.wait_for("document.documentElement.scrollWidth <= 360")
     browser.picture(Path("phone.png"), whole=False)
@@ -105,6 +107,7 @@ def look_at_record(browser: Browser) -> str:
     browser.picture(Path("record.png"))
     Path("record.pdf").write_bytes(b64decode(browser.tell("Page.printToPDF")["data"]))
     assert browser.run("return document.querySelector('#board').getBoundingClientRect().bottom") < PAGE_HEIGHT
+    assert (next_step in browser.text("#board")) == is_warning
     return " ".join(browser.text("#board").split())
 
 
@@ -155,8 +158,6 @@ async def test_the_overview_the_record_and_the_status_open_with_the_same_answers
         overview = look_at_overview(browser, page.url, mode, "finished")
         headline = " ".join(browser.text(".answer .headline").split())
         _, *proposed = browser.text(".answer pre").split()
-        next_step = browser.text(".answer:nth-child(3) .headline")
-        is_warning = has(browser, ".answer.look:nth-child(3)")
         record = look_at_record(browser)
     with coordinating(tmp_path):
         status = await run(capsys, "status", "--more", *OPERATOR)
@@ -168,7 +169,6 @@ async def test_the_overview_the_record_and_the_status_open_with_the_same_answers
     assert (" ".join((*proposed, *OPERATOR)) in answers) == (proposed[0] != "docs")
     assert all(each in record for each in (headline, PROTECTION[mode], "north", "south", "west"))
     assert ("Worst site" in record) == ("Worst site" in overview) == (mode == "plain")
-    assert (next_step in record) == is_warning
     assert record.count("Measured in round") == 1
     assert not any(each in record for each in ("raflora ", "undefined", "NaN", "null"))
     assert overview == answers.replace(" ".join(("", *OPERATOR)), "")
