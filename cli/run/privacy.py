@@ -115,7 +115,7 @@ def _screen(report: PrivacyReport, folder: Path) -> RenderableType:
         parts += [Text(), _table(report.trainings[-_SHOWN:])]
     if earlier := len(report.trainings[:-_SHOWN]):
         parts.append(Text(f"Not shown: {counted(earlier, 'earlier release')}; --format json lists all."))
-    heading = "Not covered by epsilon:" if report.budget else "Sent without differential privacy:"
+    heading = "Not covered by epsilon:" if report.budget else "No privacy budget covers:"
     parts += [Text(), Text(heading), *(Text(f"  - {plain(what)}") for what in report.not_covered)]
     return Group(*parts)
 

@@ -296,7 +296,7 @@ def _settings(
         defaults["training"] = re.sub(r"(?m)^learning_rate = \S+", warm_rate, defaults["training"])
     return _SETTINGS.format(
         **place,
-        **_with_given_values(defaults, updates, narrowest),
+        **_with_given_values(defaults, updates, 0 if sections.has_own_targets else narrowest),
         model=sections.text,
         rounds=rounds,
         evaluation=evaluation_section(task, is_private=bool(updates.epsilon)),

@@ -99,8 +99,8 @@ class ModelOptions:
     target_language: str = ""
     """For a translation: the code of the target language."""
     target_modules: tuple[str, ...] = ()
-    """Layers to adapt, by name suffix or pattern: q_proj,v_proj. Fewer train faster. Default: all linear layers. The
-    first worker that joins checks the names."""
+    """Layers to adapt, by name suffix or pattern: q_proj,v_proj. Fewer train faster. Default: all linear layers,
+    for which the other defaults are still sized. The first worker that joins checks the names and the rank."""
 
 
 @dataclass(frozen=True)
@@ -111,6 +111,7 @@ class ModelSections:
     narrowest: int = 0  # the width of the narrowest adapted layer, which bounds the rank; 0 if unknown
     per_rank: int = 0  # the number of LoRA parameters per rank, which also bounds it; 0 if unknown
     note: str = ""  # lines for the operator
+    has_own_targets: bool = False  # the sizes are those of all linear layers, so the targets may allow a higher rank
 
 
 def narrowest_layer_of(model: str) -> int:
@@ -183,7 +184,8 @@ def _settings_of(subject: ModelOptions) -> ModelSections:
     note = _experts_note(layers, about)
     if task_spec(task).is_language_model and not unknown and lacks_chat_template(subject.model):
         note += _NO_CHAT_TEMPLATE
-    return ModelSections("\n".join(lines) + "\n", layers.narrowest, layers.per_rank, note)
+    text = "\n".join(lines) + "\n"
+    return ModelSections(text, layers.narrowest, layers.per_rank, note, bool(subject.target_modules))
 
 
 def _experts_note(layers: AdaptedLayers, about: ModelMetadata) -> str:

@@ -35,8 +35,9 @@ def test_init_writes_a_given_global_rank_and_learning_rate(tmp_path, mode):
 
 
 def test_init_writes_the_given_target_modules(tmp_path):
-    config = settings_of(CoordinatorConfig, init(tmp_path, "--target-modules=q_proj,v_proj", "--target-modules=*.2?.*"))
-    assert config.adapter.target_modules == ("q_proj", "v_proj", "*.2?.*")
+    flags = ("--target-modules=q_proj,v_proj", "--target-modules=*.2?.*", "--global-rank=257")
+    adapter = settings_of(CoordinatorConfig, init(tmp_path, *flags)).adapter
+    assert (adapter.target_modules, adapter.global_rank) == (("q_proj", "v_proj", "*.2?.*"), 257)
 
 
 def test_init_refuses_a_global_rank_above_the_narrowest_layer(tmp_path, capsys):

@@ -76,8 +76,10 @@ def test_equal_tokens_that_are_packed_differently_are_not_shared():
     assert both_ways(model, lambda: training_step(model, batch)) < 0.8
 
 
-@pytest.mark.parametrize("options", [{"lora_dropout": 0.5}, {"attention_dropout": 0.5}, {"kind": "gpt_neox"}])
-def test_dropout_and_untested_architectures_compute_all_tokens(options):
+@pytest.mark.parametrize(
+    "options", [{"lora_dropout": 0.5}, {"attention_dropout": 0.5}, {"is_causal": False}, {"kind": "gpt_neox"}]
+)
+def test_dropout_bidirectional_attention_and_untested_architectures_compute_all_tokens(options):
     model = model_of(**options)
     assert both_ways(model, lambda: training_step(model, padded("right"))) == 1
 

@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from raflora.worker.trainer.model.needed_tokens import DECODERS, per_token_modules
+from raflora.worker.trainer.modes import computing_device
 
 _MAX_SHARE = 0.8  # of distinct tokens; with more, copying costs about as much as it saves
 
@@ -39,8 +40,11 @@ def shared_tokens(base: Any) -> Iterator[None]:
 
 
 def _can_share(base: Any) -> bool:
-    """Dropout makes the copies differ, and checkpointed layers run again after the forward pass."""
-    if base.config.model_type not in DECODERS or base.config.attention_dropout:
+    """A GPU would wait for the indices. Dropout makes the copies differ, and checkpointed layers run again later."""
+    config = base.config
+    if config.model_type not in DECODERS or not getattr(config, "is_causal", True):
+        return False
+    if config.attention_dropout or computing_device(base).type != "cpu":
         return False
     return not any(
         (isinstance(module, nn.Dropout) and module.p > 0)
@@ -73,12 +77,12 @@ class _Hooks:
 
 
 def _distinct_tokens(inputs: Mapping[str, Any]) -> _DistinctTokens | None:
-    """Return the tokens of a decoder's inputs that must be computed, or None for all. A GPU would wait for them."""
+    """Return the tokens of a decoder's inputs that must be computed, or None for all."""
     ids = inputs.get("input_ids")
     mask = inputs.get("attention_mask")
     positions = inputs.get("position_ids")
     cache = inputs.get("past_key_values")
-    if ids is None or not ids.is_cpu or (cache is not None and cache.get_seq_length()):
+    if ids is None or (cache is not None and cache.get_seq_length()):
         return None
     if mask is not None and getattr(mask, "shape", None) != ids.shape:
         return None
