@@ -1,5 +1,6 @@
 """The tutorials and the README's quickstart, run as written with the pretrained models."""
 
+import html
 import json
 import os
 import re
@@ -78,7 +79,9 @@ def test_the_chat_tutorial_ends_with_a_served_model(tmp_path):
     served = json.loads(output.splitlines()[-1])["choices"][0]["message"]["content"]
     assert f"adapter> {served}\n" in output
     assert f"base> {served}\n" not in output
-    assert "interbank rate" in (tmp_path / "runs/chat/bank-c/comparison.html").read_text()
+    page = html.unescape((tmp_path / "runs/chat/bank-c/comparison.html").read_text())
+    chats = map(json.loads, (ROOT / "examples/tutorial/chats-c.jsonl").read_text().splitlines())
+    assert any(all(turn["content"] in page for turn in chat["messages"]) for chat in chats)
 
 
 def test_the_quickstart_gives_the_answers_that_it_shows_without_a_warning(tmp_path):
