@@ -167,13 +167,19 @@ def save_distilbert(folder: Path, *, dropout: float = 0.1, layers: int = 1, widt
 
 
 def tiny_llama(
-    folder: Path, *, layers: int = 2, chat_template: bool = True, pad_token: bool = True, longest: int = 256
+    folder: Path,
+    *,
+    layers: int = 2,
+    chat_template: bool = True,
+    pad_token: bool = True,
+    longest: int = 256,
+    width: int = 32,
 ) -> Path:
-    """A Llama (hidden 32, four heads, two key-value heads) with the tokenizer of `save_bpe`."""
+    """A Llama (four heads, two key-value heads) with the tokenizer of `save_bpe`."""
     torch.manual_seed(0)
     config = LlamaConfig(
         vocab_size=LLAMA_VOCABULARY,
-        hidden_size=32,
+        hidden_size=width,
         intermediate_size=48,
         num_hidden_layers=layers,
         num_attention_heads=4,

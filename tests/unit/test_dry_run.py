@@ -82,7 +82,7 @@ def test_a_language_model_is_measured_on_as_many_tokens_as_the_settings_allow(tm
 
 @pytest.mark.search
 def test_every_copy_of_the_example_is_computed(tmp_path: Path) -> None:
-    setup = bench_of(tiny_llama(tmp_path), LLAMA_ORDER)
+    setup = bench_of(tiny_llama(tmp_path, width=128), LLAMA_ORDER)  # wide enough to share tokens
     flops = []
     for micro_batch in 1, 4:
         with FlopCounterMode(display=False) as counter:

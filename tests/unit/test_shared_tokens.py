@@ -20,8 +20,8 @@ TEXTS = [[2, 3, 4, 5, 6, 7, 8], [2, 3, 4, 5, 9], [2, 3, 4, 5, 6, 10], [2, 3, 4],
 
 def model_of(kind="llama", lora_dropout=0.0, **more):
     torch.manual_seed(0)
-    shape = {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "num_key_value_heads": 2}
-    sizes = {"intermediate_size": 24, "vocab_size": 20, "pad_token_id": PAD, "initializer_range": 0.2}
+    shape = {"hidden_size": 128, "num_hidden_layers": 2, "num_attention_heads": 2, "num_key_value_heads": 2}
+    sizes = {"intermediate_size": 24, "vocab_size": 20, "pad_token_id": PAD, "initializer_range": 0.1}
     model = transformers.AutoModelForCausalLM.from_config(
         transformers.AutoConfig.for_model(kind, **shape, **sizes, **more)
     )

@@ -7,8 +7,9 @@ export const summaryCards = ({ answers, gains }) =>
   answers.length > 0 && el("div", { class: "answers", id: "summary" }, answers.map((each, place) => answer(each, place === 0 && gains)));
 
 // What must be settled before anyone uses a finished federation's adapter, for the pages that have no summary cards.
-export function caution({ answers: [, , next], verdict }) {
-  return verdict.kind === "done" && next?.needs_attention && el("p", { class: "note" }, el("b", {}, `${next.headline}.`));
+export function caution({ answers, verdict }) {
+  const next = answers?.[2];
+  return next?.needs_attention && verdict.kind === "done" && el("p", { class: "note" }, el("b", {}, `${next.headline}.`));
 }
 
 const paragraph = (sentence) => el("p", {}, said(unbroken(sentence)));

@@ -15,6 +15,7 @@ from torch import nn
 from raflora.worker.trainer.model.needed_tokens import DECODERS, per_token_modules
 from raflora.worker.trainer.modes import computing_device
 
+_MIN_WIDTH = 128  # a narrower model's products are too cheap to be worth skipping
 _MAX_SHARE = 0.8  # of distinct tokens; with more, copying costs about as much as it saves
 
 
@@ -42,7 +43,7 @@ def shared_tokens(base: Any) -> Iterator[None]:
 def _can_share(base: Any) -> bool:
     """A GPU would wait for the indices. Dropout makes the copies differ, and checkpointed layers run again later."""
     config = base.config
-    if config.model_type not in DECODERS or not getattr(config, "is_causal", True):
+    if config.model_type not in DECODERS or config.hidden_size < _MIN_WIDTH or not getattr(config, "is_causal", True):
         return False
     if config.attention_dropout or computing_device(base).type != "cpu":
         return False
