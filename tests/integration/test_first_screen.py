@@ -155,7 +155,7 @@ async def test_the_overview_the_record_and_the_status_open_with_the_same_answers
                 await asyncio.to_thread(coordinator.wait_until, "round published")
             # The browser's calls block the workers' loop, so the federation cannot finish meanwhile.
             while_running = look_at_overview(browser, page.url, mode, "Round")
-        overview = look_at_overview(browser, page.url, mode, "finished")
+        overview = look_at_overview(browser, page.url, mode, "published")
         headline = " ".join(browser.text(".answer .headline").split())
         _, *proposed = browser.text(".answer pre").split()
         record = look_at_record(browser)

@@ -56,6 +56,9 @@ async def test_the_dashboard_follows_a_federation_through_a_crash_of_its_coordin
                     for client in clients:
                         await client.do(await client.fetch_task())
                 browser.wait_for("document.querySelector('.badge').innerText === 'Finished, but never evaluated'")
+                assert browser.text("#verdict h1") == "3 of 3 rounds are published"
+                go(browser, "rounds", "document.querySelector('#rounds tbody tr')")
+                assert "Accuracy" not in browser.text("#rounds")  # no round has one
                 go(
                     browser,
                     "adapter",

@@ -4,7 +4,7 @@ import { energyChart, scoreCharts } from "./curves.js";
 import { el } from "./dom.js";
 import { facts, siteLink } from "./now.js";
 import { scoreColumns } from "./site_scores.js";
-import { bytes, capital, count, counted, decimals, measure, metric, NOTHING, seconds, share } from "./words.js";
+import { bytes, capital, count, counted, decimals, known, measure, metric, NOTHING, seconds, share } from "./words.js";
 
 const PHASES = { training: "Training at the slowest site", other: "Coding and waiting at the sites", store: "Storing the patch" };
 
@@ -102,7 +102,7 @@ const sum = (parts, name) => parts.reduce((total, part) => total + part[name], 0
 
 // Convert a site's evaluations to the format of round data, so that the same charts can show them.
 const pointsOf = (parts) => parts.map((part) => {
-  const name = ["accuracy", "exact_match", "f1"].find((known) => known in part.metrics) ?? "";
+  const name = ["accuracy", "exact_match", "f1"].find((each) => each in part.metrics) ?? "";
   return { round: part.round, measure: name, score: part.metrics[name] ?? null, loss: part.metrics.eval_loss ?? null, train_loss: part.train_loss, central: null, central_loss: null };
 });
 
@@ -120,16 +120,16 @@ const clippedWords = (where, times) => `, clipped: the change to ${where} was ${
 const roundLink = (number) => el("a", { href: `#/round/${number}` }, number);
 
 export function roundsView({ rounds, all }) {
-  const name = measure(rounds.findLast((round) => round.measure)?.measure);
+  const scores = rounds.some((round) => known(round.score)) ? [measure(rounds.findLast((round) => round.measure)?.measure)] : [];
   return el(
     "section",
     { class: "card", id: "rounds" },
     el("h1", {}, "Rounds"),
     rounds.length === 0 && el("p", { class: "faint" }, "No round has finished yet."),
     table(
-      [["Round"], [name, true], ["Loss", true], ["Updates", true], ["Received", true], ["Sent", true], ["Training", true], ["Aggregation", true], ["Evaluation", true]],
+      [["Round"], ...scores.map((name) => [name, true]), ["Loss", true], ["Updates", true], ["Received", true], ["Sent", true], ["Training", true], ["Aggregation", true], ["Evaluation", true]],
       rounds.toReversed().map((round) => [
-        roundLink(round.round), share(round.measure, round.score), decimals(round.loss), count(round.updates), bytes(round.received), bytes(round.sent), ...round.seconds.map(seconds)]),
+        roundLink(round.round), ...scores.map(() => share(round.measure, round.score)), decimals(round.loss), count(round.updates), bytes(round.received), bytes(round.sent), ...round.seconds.map(seconds)]),
       { all },
     ),
   );

@@ -31,13 +31,13 @@ function verdict(glance, isOld) {
   const finished = glance.finished_rounds;
   const hasSummary = glance.answers.length > 0; // a coordinator of an earlier release sends none
   const nextStep = hasSummary ? "" : ` Next step: ${glance.trend.next_step}.`;
-  const title = kind === "done" ? `${counted(finished, "round")} finished` : `Round ${glance.round} of ${glance.num_rounds}`;
+  const explanation = said(capital(glance.explanation.replace(/^finished: /, ""))); // the badge says that
   return el(
     "section",
     { class: `card verdict ${kind}`, id: "verdict" },
     el("p", { class: isOld ? "badge" : `badge ${glance.never_evaluated || glance.answers[0]?.needs_attention ? "look" : kind}` }, isOld ? `Last seen: ${words.toLowerCase()}` : words),
-    el("h1", {}, title),
-    el("p", { class: "lead" }, said(capital(glance.explanation))),
+    el("h1", {}, kind === "done" ? explanation : `Round ${glance.round} of ${glance.num_rounds}`),
+    kind !== "done" && el("p", { class: "lead" }, explanation),
     glance.trend.next_step && el("p", { id: "trend" }, said(`${capital(glance.trend.sentence)}.${nextStep}`)),
     kind !== "done" && el("progress", { max: glance.num_rounds, value: finished, "aria-label": `${finished} of ${glance.num_rounds} rounds are finished` }),
     facts([
