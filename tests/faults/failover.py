@@ -208,8 +208,8 @@ class Two:
         plan = given[0] if given else "" if in_peace or self.trouble.count >= self._most else self._plan_of(key)
         self._plans[key] = plan
         trace = f"trace={self._folder / key / f'{self._lives[key]}.trace'}"
-        order = Order(key, "one of two", str(self._folder / key), ",".join(part for part in (plan, trace) if part))
-        self._place.start(order)
+        traced = ",".join(part for part in (plan, trace) if part)
+        self._place.start(Order(key, "one of two", str(self._folder / key), traced, is_cleanup=in_peace))
 
     def _plan_of(self, key: str) -> str:
         chance = random.Random(f"{self._seed}/{key}/{self._lives[key]}")  # noqa: S311

@@ -173,7 +173,7 @@ class _Federation:
                 await self._next()
             await self._stop_coordinator()
             if not self.outcome.breaches:  # restart once more, to clean up after the last kill
-                self._start(COORDINATOR, plan="")
+                self._start(COORDINATOR, is_cleanup=True)
                 await self._until_ready()
                 await self._stop_coordinator()
         except TimeoutError:
@@ -244,15 +244,17 @@ class _Federation:
                 self._bury(key, status)
                 await self._until_ready()
 
-    def _start(self, key: str, plan: str | None = None) -> None:
+    def _start(self, key: str, *, is_cleanup: bool = False) -> None:
         life = self._lives[key]
         self._lives[key] += 1
         self._is_listening &= key != COORDINATOR
-        text = self._plan_of(key, life) if plan is None else plan
+        text = "" if is_cleanup else self._plan_of(key, life)
         trace = f"trace={self._trace_of(key, life)}"
         self._plans[key] = ",".join(part for part in (text, trace) if part)
         role = "coordinator" if key == COORDINATOR else "worker"
-        self._place.start(Order(key, role, str(self._folder), self._plans[key], self._setting.bug))
+        self._place.start(
+            Order(key, role, str(self._folder), self._plans[key], self._setting.bug, is_cleanup=is_cleanup)
+        )
 
     def _note_recovery(self, key: str) -> None:
         died_at = self._died_at.pop(key, None)

@@ -49,6 +49,7 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.settings import FAILPOINTS_VARIABLE
 from raflora.common.system.failpoints import arm_as_planned, reach
 from raflora.coordinator.server import run_coordinator
+from raflora.coordinator.service import CoordinatorService
 from raflora.worker.agent.messages import (
     Blob,
     Evaluation,
@@ -92,16 +93,33 @@ class Order:
     bug: str = ""  # the bug to inject; see planted.py
     arguments: tuple[str, ...] = ()  # for the role "command"
     plan_when_ready: str = ""  # for a coordinator: the failpoint plan that applies once it is listening
+    is_cleanup: bool = False  # for a coordinator: it is ready only after its first sweep, which SIGTERM would cancel
     ahead_seconds: float = 0.0  # for a worker: how far its wall clock is ahead
 
 
 def be_coordinator(order: Order, tell: Tell) -> None:
     """Run `raflora coordinator`, and report "ready" when it is listening."""
     _prepare(order)
+    awaited = {"listening"}
+
+    def note(event: str) -> None:
+        awaited.remove(event)
+        if not awaited:
+            tell("ready")
 
     def on_listening(_address: str) -> None:
         arm_as_planned(order.plan_when_ready)
-        tell("ready")
+        note("listening")
+
+    if order.is_cleanup:
+        awaited.add("swept")
+        start = CoordinatorService._start
+
+        async def start_and_note(service: CoordinatorService) -> None:
+            await start(service)
+            note("swept")
+
+        CoordinatorService._start = start_and_note
 
     listening: Any = partial(run_coordinator, on_listening=on_listening)
     command: Any = raflora.cli.run.coordinator
