@@ -1,7 +1,7 @@
 """The torch-free trainer of tests/reference_runs.py. It does every kind of task, and adds no randomness of its own.
 
 Its results depend on the site and on what it is given, so a wrong slice or plan changes the federation's result.
-Only the sizes of files seed it, because their bytes depend on rounding.
+Except for gradients, only the sizes of files seed it, because their bytes depend on rounding.
 The site's name is that of its model folder. If `hang` there holds N, the Nth task that is no evaluation hangs.
 A file `records` there holds another number of training records.
 """
@@ -133,8 +133,8 @@ def _collect(site, request):
     if request.query == Query.TEST:
         is_right = logits.argmax(axis=1) == labels
         return (np.eye(3)[labels].T @ np.stack([is_right, ~is_right], axis=1)).tobytes()
-    if request.query == Query.GRADIENTS:
-        random = _generator(site, Path(request.given.slice_path).read_bytes())
+    if request.query == Query.GRADIENTS:  # by content, since a site refuses to add the same gradients to two sums
+        random = _generator(site, Path(request.given.slice_path).read_bytes().hex())
         gradients = random.normal(size=gradient_size(SPEC, request.given.lora_rank) - 2)
         return np.append(gradients, [0.0, SLOPE_WEIGHT * NUM_EXAMPLES]).tobytes()
     whitening = Whitening.from_bytes(Path(request.statistics_path).with_suffix(".whitening").read_bytes(), LAYER.width)

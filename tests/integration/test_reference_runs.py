@@ -72,9 +72,7 @@ def test_a_stored_federation_goes_on_to_the_same_result(mode, release_at, tmp_pa
     for copy in ("stored", "then", "today"):
         with tarfile.open(archive_of(mode)) as archive:
             archive.extractall(tmp_path / copy, filter="tar")
-    archived = tmp_path / "then" / TRAINER.name  # it must draw the same numbers as today's trainer
-    by_size = "repr([len(x) if type(x) is bytes else x for x in inputs])"
-    archived.write_text(archived.read_text().replace("repr(inputs)", by_size))
+    seed_as_today(tmp_path / "then" / TRAINER.name)
     let_sites_skip(mode, tmp_path / "then" / PROGRAM.name, monkeypatch)
     if mode in COMPRESSED and mode.endswith("secure"):
         round_to_nearest(release_at(revision), monkeypatch)
@@ -94,6 +92,7 @@ def test_a_stored_federation_goes_on_to_the_same_result(mode, release_at, tmp_pa
         if mode == "private":  # only the first result has no fresh noise
             then, today = (results_in(tmp_path / copy / stop, num_stored)[0] for copy in ("then", "today"))
             assert today == then
+            assert "RoundAbandoned" not in [event["event"] for event in found["journal"]]
         else:
             compare_adapters(
                 tmp_path / "then" / stop, tmp_path / "today" / stop, num_stored, COMPRESSED.get(mode, 1e-3)
@@ -124,6 +123,12 @@ def test_a_secure_language_model_goes_on_without_sending_what_the_earlier_releas
         assert senders <= {"bob", LATE_SITE}, "one sends no moments, and the other had not trained yet"
     for site in RANKS.keys() - {"bob"}:  # which has a privacy budget
         assert (tmp_path / "head" / site / "state/basis-sketch.safetensors").exists(), "it was computed again"
+
+
+def seed_as_today(trainer):
+    """Make an archived trainer draw the same numbers as today's."""
+    text = trainer.read_text().replace("repr(inputs)", "repr([len(x) if type(x) is bytes else x for x in inputs])")
+    trainer.write_text(text.replace("read_bytes())\n        gradients =", "read_bytes().hex())\n        gradients ="))
 
 
 def let_sites_skip(mode, program, monkeypatch):
