@@ -64,8 +64,26 @@ async def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
     return capsys.readouterr().out
 
 
+async def join_sites(capsys: pytest.CaptureFixture[str], folder: Path, task: str, model: str) -> list[Path]:
+    """Join three sites of different ranks, and return their settings files."""
+    files = []
+    size = 300 if task == CLASSIFIER else 100
+    for place, name in enumerate(("north", "south", "west")):
+        token = (await run(capsys, "site", "add", name, "--folder", "fed")).strip()
+        data = CASES[task].write(folder / f"data/{name}.jsonl", range(size * place, size * (place + 1)))
+        joining = JoinOptions(token, data, model, rank=2 << place, yes=True)
+        files.append(await ensure_settings(joining, ('home="off"', "data.holdout=0.3")))
+    return files
+
+
 def has(browser: Browser, selector: str) -> bool:
     return bool(browser.run("return Boolean(document.querySelector(arguments[0]))", selector))
+
+
+def wait_for_retention(browser: Browser, url: str) -> None:
+    """Wait for the report that the sites send after the last round, when the dashboard only polls the coordinator."""
+    browser.open(url)
+    browser.wait_for("document.querySelector('#summary')?.textContent.includes('Forgetting is not measured')")
 
 
 def look_at_overview(browser: Browser, url: str, mode: str, title: str) -> str:
@@ -141,13 +159,7 @@ async def test_the_overview_the_record_and_the_status_open_with_the_same_answers
         *flags,
     )
     with coordinating(tmp_path) as coordinator, web(f"localhost:{port}", *OPERATOR) as page:
-        files = []
-        size = 300 if task == CLASSIFIER else 100
-        for place, name in enumerate(("north", "south", "west")):
-            token = (await run(capsys, "site", "add", name, "--folder", "fed")).strip()
-            data = case.write(tmp_path / f"data/{name}.jsonl", range(size * place, size * (place + 1)))
-            joining = JoinOptions(token, data, model, rank=2 << place, yes=True)
-            files.append(await ensure_settings(joining, ('home="off"', "data.holdout=0.3")))
+        files = await join_sites(capsys, tmp_path, task, model)
         async with asyncio.TaskGroup() as workers:
             for file in files:
                 workers.create_task(work(settings_of(WorkerConfig, file)))
@@ -155,6 +167,8 @@ async def test_the_overview_the_record_and_the_status_open_with_the_same_answers
                 await asyncio.to_thread(coordinator.wait_until, "round published")
             # The browser's calls block the workers' loop, so the federation cannot finish meanwhile.
             while_running = look_at_overview(browser, page.url, mode, "Round")
+        if task == "causal-lm":
+            wait_for_retention(browser, page.url)
         overview = look_at_overview(browser, page.url, mode, "published")
         headline = " ".join(browser.text(".answer .headline").split())
         _, *proposed = browser.text(".answer pre").split()
