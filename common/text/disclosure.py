@@ -28,8 +28,9 @@ PROGRESS = (
 )
 SHORT_ROUNDS = (
     "one update per round, with its number of steps if time runs out. The coordinator plans the rounds: few for small "
-    "sites, and up to about {rounds:,} for large ones. {what} can come from as few as {records} records, and then "
-    "reveals more of each. To raise this minimum, which the coordinator is told: --set policy.min_examples=N"
+    "sites, and up to about {rounds:,} for large ones. {what} can come from as few as {records} records, or all of a "
+    "smaller site's, and then reveals more of each. To raise this minimum, which the coordinator is told: "
+    "--set policy.min_examples=N"
 )
 MAX_PASSES = (
     "these updates make up to {passes:g} passes over this site's records, or up to three times as many if it has fewer "
