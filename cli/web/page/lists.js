@@ -120,16 +120,17 @@ const clippedWords = (where, times) => `, clipped: the change to ${where} was ${
 const roundLink = (number) => el("a", { href: `#/round/${number}` }, number);
 
 export function roundsView({ rounds, all }) {
-  const scores = rounds.some((round) => known(round.score)) ? [measure(rounds.findLast((round) => round.measure)?.measure)] : [];
+  const name = measure(rounds.findLast((round) => round.measure)?.measure);
+  const hasScores = rounds.some((round) => known(round.score));
   return el(
     "section",
     { class: "card", id: "rounds" },
     el("h1", {}, "Rounds"),
     rounds.length === 0 && el("p", { class: "faint" }, "No round has finished yet."),
     table(
-      [["Round"], ...scores.map((name) => [name, true]), ["Loss", true], ["Updates", true], ["Received", true], ["Sent", true], ["Training", true], ["Aggregation", true], ["Evaluation", true]],
+      [["Round"], ...(hasScores ? [[name, true]] : []), ["Loss", true], ["Updates", true], ["Received", true], ["Sent", true], ["Training", true], ["Aggregation", true], ["Evaluation", true]],
       rounds.toReversed().map((round) => [
-        roundLink(round.round), ...scores.map(() => share(round.measure, round.score)), decimals(round.loss), count(round.updates), bytes(round.received), bytes(round.sent), ...round.seconds.map(seconds)]),
+        roundLink(round.round), ...(hasScores ? [share(round.measure, round.score)] : []), decimals(round.loss), count(round.updates), bytes(round.received), bytes(round.sent), ...round.seconds.map(seconds)]),
       { all },
     ),
   );
