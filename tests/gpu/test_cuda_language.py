@@ -16,7 +16,6 @@ from raflora.worker.config import DataConfig, ModelConfig  # noqa: E402
 from raflora.worker.data.loading import load_data  # noqa: E402
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, evaluate_by  # noqa: E402
 from raflora.worker.trainer.model.adapter import load_model, write_adapter  # noqa: E402
-from raflora.worker.trainer.tasks.language import language_trainer  # noqa: E402
 from raflora.worker.trainer.training import train  # noqa: E402
 from raflora.worker.trainer_protocol import CHOICE, EXACT, GENERATION, EvaluationPlan  # noqa: E402
 
@@ -31,10 +30,7 @@ ROW = {"prompt": "Which city? ", "response": "Rome", "choices": ["Oslo", "Rome"]
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16"])
 @pytest.mark.parametrize("number", sorted({0, torch.cuda.device_count() - 1}))
-def test_a_language_model_learns_an_answer_and_gives_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, dtype: Any, number: int
-) -> None:
-    monkeypatch.setattr(language_trainer, "MAX_LOGITS_BYTES", 0)  # so that trl's kernels compute every loss
+def test_a_language_model_learns_an_answer_and_gives_it(tmp_path: Path, dtype: Any, number: int) -> None:
     folder = tiny_llama(tmp_path / "model")
     (tmp_path / "rows.jsonl").write_text((json.dumps(ROW) + "\n") * 4)
     order = dataclasses.replace(LLAMA_ORDER, target_modules=("all-linear",), lora_rank=8)

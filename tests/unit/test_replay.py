@@ -19,6 +19,7 @@ from raflora.worker.trainer.general_chat import general_chat
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.replay.source import ReplaySource
 from raflora.worker.trainer.replay_step import divergence
+from raflora.worker.trainer.tasks.language import logit_tiles
 from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator
 from raflora.worker.trainer.tasks.task import tokenizer_in
 from raflora.worker.trainer.training import train
@@ -80,6 +81,30 @@ def test_replay_keeps_the_model_nearer_to_its_base(source, settings):
 
 def test_the_update_does_not_depend_on_the_micro_batch(source, written):
     np.testing.assert_allclose(trained(source, written, memory_batch=1)[0], trained(source, written)[0], atol=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("family", "settings"), [("llama", {}), ("gemma2", {"gradient_checkpointing": True}), ("qwen3_5", {})], ids=str
+)
+def test_tiles_of_logits_give_the_same_term_and_gradient(tmp_path, monkeypatch, family, settings):
+    source = source_in(save_published(tmp_path, family), **settings)
+    written = source.write()[[0, 1]]
+    live = source.model.live.train()
+    heights = []
+    head = source.model.base.get_output_embeddings()
+    head.register_forward_hook(lambda _, __, logits: heights.append(logits.shape[1]))
+
+    def computed():
+        heights.clear()
+        term = divergence(live, written, source.model.device)
+        trained = [each for each in live.parameters() if each.requires_grad]
+        return term, torch.cat([each.ravel() for each in torch.autograd.grad(term, trained)])
+
+    whole = computed()
+    assert max(heights) > 3
+    monkeypatch.setattr(logit_tiles, "MAX_LOGITS_BYTES", 3 * 4 * len(head.weight))
+    torch.testing.assert_close(computed(), whole, rtol=1e-3, atol=1e-4)
+    assert max(heights) == 3
 
 
 def test_replay_is_not_in_the_reported_loss(source, written):

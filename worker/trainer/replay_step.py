@@ -13,7 +13,8 @@ import torch
 from transformers import TrainerCallback, TrainerState, TrainingArguments
 
 from raflora.worker.trainer.distributed.group import Group
-from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX, head_on_targets
+from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
+from raflora.worker.trainer.tasks.language.logit_tiles import summed_over_targets
 
 _WEIGHT = 0.8  # more keeps more, and slows the learning of a site's own answers
 _PER_STEP = 2
@@ -64,15 +65,18 @@ def divergence(live: Any, conversations: Conversations, device: torch.device) ->
     is_answer = conversations.is_answer
     labels = torch.full_like(conversations.tokens, IGNORE_INDEX)
     labels[:, -is_answer.shape[1] :][is_answer] = 0
-    with head_on_targets(live.get_base_model(), labels.to(device)):
-        logits = live(input_ids=conversations.tokens.to(device), use_cache=False).logits[0, :-1].float()
     top_tokens = conversations.top_tokens[is_answer].to(device)
-    others = logits.scatter(1, top_tokens, torch.finfo(logits.dtype).min).logsumexp(dim=1, keepdim=True)
-    adapted = torch.cat([logits.gather(1, top_tokens), others], dim=1).log_softmax(dim=1)
     top = conversations.probabilities[is_answer].to(device)
     base = torch.cat([top, (1 - top.sum(dim=1, keepdim=True)).clamp(min=0)], dim=1)
-    divergences = torch.nn.functional.kl_div(adapted, base, reduction="none").sum(dim=1)
-    return (divergences * _token_weights(is_answer).to(device)).sum()
+    weights = _token_weights(is_answer).to(device)
+
+    def of_tile(logits: torch.Tensor, rows: slice) -> torch.Tensor:
+        others = logits.scatter(1, top_tokens[rows], torch.finfo(logits.dtype).min).logsumexp(dim=1, keepdim=True)
+        adapted = torch.cat([logits.gather(1, top_tokens[rows]), others], dim=1).log_softmax(dim=1)
+        divergences = torch.nn.functional.kl_div(adapted, base[rows], reduction="none").sum(dim=1)
+        return (divergences * weights[rows]).sum()
+
+    return summed_over_targets(live, conversations.tokens.to(device), labels.to(device), of_tile)
 
 
 def _token_weights(is_answer: torch.Tensor) -> torch.Tensor:

@@ -2,8 +2,9 @@
 
 The loss is the mean over all target tokens of a batch, regardless of the number of micro-batches. Large logit tensors
 are never materialized: trl's fused head computes each token's log-probability from the hidden states, and recomputes it
-in the backward pass. Small ones are computed once, for the target tokens only, by the model's own loss, which is
-faster. No telemetry is sent, and the model is restored afterwards.
+in the backward pass. On a CPU, small ones are computed once, for the target tokens only, by the model's own loss, which
+is faster. A GPU always uses the fused head, so that a shorter text never needs more memory than the probe's example.
+No telemetry is sent, and the model is restored afterwards.
 """
 
 import shutil
@@ -24,8 +25,8 @@ from trl.trainer.sft_trainer import DataCollatorForLanguageModeling, SFTTrainer
 from raflora.worker.trainer.tasks.language.length_batches import cheapest_passes, is_padded_text, sorted_batches
 from raflora.worker.trainer.tasks.trainers import OneDevice
 
-MAX_LOGITS_BYTES = 256 << 20  # per micro-batch; computing the loss takes a few times as much
-_LOGIT_BYTES = 4  # losses are computed in float32
+MAX_LOGITS_BYTES = 256 << 20  # per micro-batch on a CPU; computing the loss takes a few times as much
+LOGIT_BYTES = 4  # losses are computed in float32
 IGNORE_INDEX = -100  # the label of a token that is excluded from the loss, as everywhere in transformers
 # The width of a tile of logits. With trl's 32,768, the backward pass of an 8B model copies 537 MB of its output layer
 # to float32, except on CUDA with a recent torch.
@@ -160,7 +161,7 @@ class LanguageTrainer(SFTTrainer):
         return None, sums, loss_mask.sum(dim=1)
 
     def _needs_fused_head(self, labels: torch.Tensor) -> bool:
-        return self._is_sharded or self._vocabulary * labels.numel() * _LOGIT_BYTES > MAX_LOGITS_BYTES
+        return self._is_sharded or needs_tiles(labels.device, self._vocabulary * labels.numel())
 
     def _predict_unfused(
         self, model: Any, inputs: Mapping[str, Any]
@@ -181,6 +182,11 @@ class LanguageTrainer(SFTTrainer):
 
     def _send_telemetry(self) -> None:
         """Disable trl's telemetry, which would report the model type, the GPU and more in every round."""
+
+
+def needs_tiles(device: torch.device, num_logits: int) -> bool:
+    """Return whether so many logits are computed by the fused head, and not all at once."""
+    return device.type != "cpu" or num_logits * LOGIT_BYTES > MAX_LOGITS_BYTES
 
 
 def choose_kernels() -> None:
@@ -236,10 +242,7 @@ def text_log_probs(model: Any, base: Any, inputs: Mapping[str, Any]) -> torch.Te
     """Return the log-probability of each text's target tokens, [texts]. `model` wraps the transformers model `base`."""
     labels = inputs["labels"]
     weight = base.get_output_embeddings().weight
-    if (
-        hasattr(weight, "ds_numel")
-        or len(weight) * int(labels.ne(IGNORE_INDEX).sum()) * _LOGIT_BYTES > MAX_LOGITS_BYTES
-    ):
+    if hasattr(weight, "ds_numel") or needs_tiles(labels.device, len(weight) * int(labels.ne(IGNORE_INDEX).sum())):
         with fused_head(base, outputs=("log_probs",)):
             log_probs: torch.Tensor = model(**inputs, fused_lm_head=True).log_probs
         return log_probs.float().sum(dim=1)
