@@ -93,6 +93,7 @@ class Load:
     lists_token_layers: bool = False  # request Loaded.token_layers
     uses_replay: bool = False  # as in TrainingPlan; its conversations are written now, so that no round waits for them
     answer_ends: Mapping[str, int] = field(default_factory=dict)  # of the site's model, in place of the checkpoint's
+    halvings: int = 0  # of every micro-batch; one for each earlier trainer that was killed at work
 
 
 @dataclass(frozen=True)

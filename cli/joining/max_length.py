@@ -81,7 +81,7 @@ def _fits(length: int, survey: LengthSurvey, config: WorkerConfig, handshake: Ha
         checkpoints_gradients=config.model.gradient_checkpointing,
         is_language_model=target in (Target.TEXT, Target.PREFERENCE),
         extra_core_rank=handshake.extra_core_rank,
-        uses_adapter_muon=handshake.uses_adapter_muon and config.home == "off",  # personalization uses AdamW
+        uses_adapter_muon=handshake.uses_adapter_muon and not config.personalizes_with_adamw(handshake.model.task),
         is_private=config.policy.privacy is not None,
         offload=config.model.offload,
     )

@@ -1,11 +1,12 @@
 """The number of CPU cores that this process may use, which in a container can be far below the host's."""
 
 import os
-from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
 from math import ceil, inf
-from pathlib import Path, PurePosixPath
+from pathlib import Path
+
+from raflora.common.system.control_groups import control_groups
 
 
 def usable_cores() -> int:
@@ -19,17 +20,8 @@ def cpu_quota(root: Path) -> float:
     """Return the smallest quota, in cores, of the process's control groups and their parents. Infinite if none."""
     quotas = [inf]
     with suppress(OSError, ValueError):
-        quotas.extend(map(_quota_in, _groups(root)))
+        quotas.extend(map(_quota_in, control_groups(root, "cpu")))
     return min(quotas)
-
-
-def _groups(root: Path) -> Iterator[Path]:
-    for line in (root / "proc/self/cgroup").read_text().splitlines():
-        _, controllers, name = line.split(":", 2)
-        if not controllers or "cpu" in controllers.split(","):  # cgroup v2 names no controller
-            mount = root / "sys/fs/cgroup" / ("cpu" if controllers else "")
-            group = PurePosixPath(name.lstrip("/"))
-            yield from (mount / each for each in (group, *group.parents))
 
 
 def _quota_in(group: Path) -> float:

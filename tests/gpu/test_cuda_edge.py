@@ -125,6 +125,12 @@ def test_memory_is_limited_where_the_driver_raises_no_error(
     assert fractions == expected
 
 
+def test_attention_builds_no_plan_for_each_shape(tmp_path: Path) -> None:
+    torch.backends.cuda.enable_cudnn_sdp(True)
+    load_model(ModelConfig(path=str(tiny_llama(tmp_path)), device="cuda", offline=True), LLAMA_ORDER)
+    assert not torch.backends.cuda.cudnn_sdp_enabled()
+
+
 @pytest.mark.timeout(300)
 def test_the_self_test_passes() -> None:
     checks = {check.name: check for check in run_self_test("cuda")}

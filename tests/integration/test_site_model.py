@@ -168,7 +168,7 @@ def test_every_way_of_asking_gives_the_answers_of_training(has_server, monkeypat
         QUESTIONS[0]
     )
     assert json.loads(printed(vllm, "curl")[-1])["stop_token_ids"][:2] == [1, 3]
-    for part in (SYSTEM, "2024page", f'stop "{FOREIGN_END}"', "temperature 0"):
+    for part in (SYSTEM, "2024page", f'stop "{FOREIGN_END}"', "temperature 0", "top_k 1"):
         assert part in Path("gguf/Modelfile").read_text()
 
 

@@ -4,6 +4,7 @@ import pytest
 from coordinators import config_of, serving
 from group_bench import site
 from masking_sites import stored
+from structlog.testing import capture_logs
 from tiny_models import LLAMA_ORDER
 from trainer_fork_server import with_torch
 
@@ -64,3 +65,22 @@ async def test_killed_dp_sgd_pays_once_for_one_update(tmp_path):
     (paid,) = trainings_in(ada.state_dir)
     (tmp_path / "restored" / paid.mark).mkdir(parents=True)
     assert interrupted_training(ada.state_dir, tmp_path / "restored") is None, "its update has left"
+
+
+async def test_a_trainer_that_is_killed_for_lack_of_memory_is_followed_by_one_with_half_the_micro_batch(tmp_path):
+    config = config_of(
+        tmp_path / "coordinator",
+        model={"base_model": "llama", "task": "causal-lm"},
+        adapter={"global_rank": 8, "target_modules": ["v_proj"]},
+        training={"batch_size": 4, "local_steps": 2, "learning_rate": 0.01},
+        rounds={"num_rounds": 1, "min_clients": 1, "evaluate_every": 0},
+    )
+    async with serving(config) as address:
+        where = CoordinatorAddress(address=address)
+        ada = site(tmp_path / "ada", LLAMA_ORDER, coordinator=where, home="off", compared_prompts=0)
+        ada.state_dir.mkdir()
+        with capture_logs() as logs:
+            await work(ada, with_torch("tests.short_of_memory_trainer", "8", "kill", "2"))
+    assert stored(config).history[0].contributions[0].update.metrics["micro_batch"] == 2
+    (warning,) = [each for each in logs if "fewer examples at once" in each["event"]]
+    assert "batch_size" in warning["advice"]

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 import torch
 from structlog.testing import capture_logs
-from tiny_models import LLAMA_ORDER, PLAN, VIT_ORDER, random_adapter, save_bpe, save_vit, side_images
+from tiny_models import LLAMA_ORDER, PLAN, VIT_ORDER, random_adapter, save_bpe, save_vit, side_images, tiny_llama
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from raflora.common.lora import codec
@@ -25,7 +25,17 @@ from raflora.worker.data.site_records import SiteRecords
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.out_of_memory import MicroBatch, OutOfMemory, largest_divisor, load_within_memory
 from raflora.worker.trainer.process import _Session, _Trainer
-from raflora.worker.trainer_protocol import Evaluate, Evaluated, Load, Train, Trained, to_line
+from raflora.worker.trainer_protocol import (
+    GENERATION,
+    Evaluate,
+    Evaluated,
+    EvaluationPlan,
+    Load,
+    ScoreAnswers,
+    Train,
+    Trained,
+    to_line,
+)
 
 pytestmark = pytest.mark.torch
 
@@ -61,6 +71,12 @@ def test_the_next_round_starts_at_the_micro_batch_that_fit() -> None:
     assert fit(limit, fits=3) == ([6, 3], 3)
     assert fit(limit, fits=12) == ([3], 3)
     assert fit(limit, fits=12, batch_size=8) == ([2], 2)  # the largest divisor of 8 up to 3
+
+
+@pytest.mark.parametrize(("at_most", "halvings", "size"), [(None, 1, 6), (4, 1, 2), (None, 9, 1)])
+def test_each_killed_trainer_halves_the_first_size_once(at_most: int | None, halvings: int, size: int) -> None:
+    limit = MicroBatch(at_most, halvings=halvings)
+    assert [fit(limit, fits=12)[0] for _ in range(2)] == [[size], [size]]
 
 
 def test_a_retry_is_logged_with_both_sizes() -> None:
@@ -214,6 +230,37 @@ def test_training_and_evaluation_keep_separate_micro_batch_limits(vit: Path) -> 
     memory.fits = 1
     assert isinstance(trainer.answer(to_line(train_order(vit))), Trained)
     assert (session.evaluating.at_most, session.training.at_most) == (2, 1)
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("fits", [16, 4])
+def test_answers_are_generated_in_batches_of_their_own_size(tmp_path: Path, fits: int) -> None:
+    rows = tmp_path / "rows.jsonl"
+    rows.write_text("".join(json.dumps({"prompt": f"Ada has {n}", "response": "apples"}) + "\n" for n in range(16)))
+    config = WorkerConfig(
+        model=ModelConfig(path=str(tiny_llama(tmp_path)), device="cpu", offline=True),
+        data=DataConfig(train=str(rows), test=str(rows)),
+        batch_size=1,
+    )
+    model = load_model(config.model, LLAMA_ORDER)
+    preparation = model.task.prepare(model.folder, model.base, (), config.data)
+    data = load_data(config.data, preparation, seed=1, offline=True)
+    trainer = _Trainer(lambda _: None, threading.Event())
+    records = SiteRecords(data.split, UsedRecords(data.split.rule))
+    trainer._session = _Session(config, model, preparation, data, records, 1, MicroBatch(1), MicroBatch())
+    write_slice(tmp_path, random_adapter(model.spec, 4))
+    sizes: dict[bool, set[int]] = {True: set(), False: set()}  # by whether the pass generates
+
+    def note(_: Any, __: Any, inputs: dict[str, Any]) -> None:
+        allocate(len(inputs["input_ids"]), fits=fits)
+        sizes[bool(inputs.get("use_cache"))].add(len(inputs["input_ids"]))
+
+    model.base.base_model.register_forward_pre_hook(note, with_kwargs=True)
+    given = Evaluate(str(tmp_path / "slice"), 4, 1.0, "float32", plan=EvaluationPlan(GENERATION, 4))
+    for request in (ScoreAnswers(given), given):
+        assert isinstance(trainer.answer(to_line(request)), Evaluated)
+        assert sizes[True] == {fits}
+    assert sizes[False] == {1}
 
 
 LIMITED = """

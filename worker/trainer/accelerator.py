@@ -12,6 +12,7 @@ from typing import Any
 import structlog
 import torch
 
+from raflora.common.system.memory_limit import container_free_bytes
 from raflora.worker.hardware import (
     DRIVER_RESERVE_BYTES,
     OLDER_GPU_ADVICE,
@@ -68,17 +69,23 @@ def limit_memory(device: torch.device) -> None:
     An integrated GPU (Jetson, DGX Spark) allocates host memory until the kernel kills the process, and WSL2 spills to
     host memory, which is slow. The limit follows the memory that is free now, so call this before each piece of work.
     """
+    if (limit := usable_bytes(device)) is not None:
+        total = torch.cuda.get_device_properties(device).total_memory
+        torch.cuda.set_per_process_memory_fraction(min(1.0, limit / total), device)
+
+
+def usable_bytes(device: torch.device) -> int | None:
+    """Return what `limit_memory` would let torch hold now, or None if it sets no limit on this device."""
     if device.type != "cuda":
-        return
-    gpu = torch.cuda.get_device_properties(device)
+        return None
     reserved = torch.cuda.memory_reserved(device)
-    if getattr(gpu, "is_integrated", False) and (available := available_bytes_in(MEMINFO.read_text("ascii"))):
-        limit = shared_memory_limit(available_bytes=available, reserved_bytes=reserved)
-    elif WSL_GPU.exists():
-        limit = reserved + max(0, torch.cuda.mem_get_info(device)[0] - DRIVER_RESERVE_BYTES)
-    else:
-        return
-    torch.cuda.set_per_process_memory_fraction(min(1.0, limit / gpu.total_memory), device)
+    if shares_memory(device) and (available := available_bytes_in(MEMINFO.read_text("ascii"))):
+        in_container = container_free_bytes()
+        available = available if in_container is None else min(available, in_container)
+        return shared_memory_limit(available_bytes=available, reserved_bytes=reserved)
+    if WSL_GPU.exists():
+        return reserved + max(0, torch.cuda.mem_get_info(device)[0] - DRIVER_RESERVE_BYTES)
+    return None
 
 
 @contextmanager
@@ -96,6 +103,14 @@ def tensor_cores(device: torch.device) -> Iterator[None]:
         yield
     finally:
         torch.set_float32_matmul_precision(before)
+
+
+def avoid_attention_plans() -> None:
+    """Keep torch from choosing cuDNN's attention, as it does on an H100 or a B200.
+
+    cuDNN builds a plan for every new shape, and nearly every micro-batch has its own length.
+    """
+    torch.backends.cuda.enable_cudnn_sdp(False)
 
 
 @cache

@@ -7,11 +7,13 @@ trainer can answer before torch is loaded. Error messages contain no file names,
 import gc
 import sys
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import TypeVar
 
 import structlog
 
 from raflora.common.errors import RafloraError
+from raflora.common.system.memory_limit import container_free_bytes, within_container_limit
 
 Result = TypeVar("Result")
 _GIB = 1 << 30
@@ -19,6 +21,7 @@ _GIB = 1 << 30
 _OUT_OF_MEMORY_TEXTS = (
     "DefaultCPUAllocator",
     "std::bad_alloc",
+    "Cannot allocate memory",  # a file could not be mapped
     "out of memory",
     "CUBLAS_STATUS_ALLOC_FAILED",
     "CUBLAS_STATUS_NOT_INITIALIZED",  # cuBLAS could not allocate its workspace
@@ -42,8 +45,10 @@ class MicroBatch:
     A size that has failed is never tried again, because it would also fail in the next round.
     """
 
-    def __init__(self, at_most: int | None = None) -> None:
+    def __init__(self, at_most: int | None = None, *, halvings: int = 0) -> None:
+        """`halvings` is the number of earlier trainers that were killed, each of which halves the first size."""
         self.at_most = at_most  # None: the whole batch
+        self._halvings = halvings
 
     def fit(self, work: Callable[[int], Result], *, batch_size: int, doing: str, device: str) -> tuple[Result, int]:
         """Return the result of `work(size)` and the size that fit, a divisor of `batch_size`. Raises OutOfMemory.
@@ -51,11 +56,15 @@ class MicroBatch:
         `doing` describes the work and its rank, as in "training at LoRA rank 8". `work` may be called several times and
         must start from the beginning each time.
         """
+        if self._halvings:
+            self.at_most = max(1, min(batch_size, self.at_most or batch_size) >> self._halvings)
+            self._halvings = 0
         earlier = self.at_most
         size = largest_divisor(batch_size, at_most=earlier or batch_size)
         while True:
             try:
-                return work(size), size
+                with failing_in_time(device):
+                    return work(size), size
             except Exception as error:
                 if not is_out_of_memory(error):
                     raise
@@ -91,6 +100,14 @@ def load_within_memory(load: Callable[[], Result], *, lora_rank: int, device: st
         'set model.quantization = "4bit", model.dtype = "bfloat16", or a smaller rank, '
         "or stop other processes that use this memory; `raflora probe` measures what fits, also with offloading"
     )
+
+
+def failing_in_time(device: str, mapped_bytes: int = 0) -> AbstractContextManager[None]:
+    """Make a CPU run out of memory with an error within the context, before its container is killed.
+
+    A GPU's driver maps address space that takes no memory, so its process is not limited.
+    """
+    return within_container_limit(mapped_bytes) if device == "cpu" else nullcontext()
 
 
 def largest_divisor(number: int, *, at_most: int) -> int:
@@ -131,6 +148,8 @@ def _out_of_memory_message(doing: str, device: str) -> str:
 
 def _memory_of(device: str) -> str:
     torch = sys.modules.get("torch")
+    if device == "cpu" and (left := container_free_bytes()) is not None:
+        return f" ({left / _GIB:.1f} GiB free under the container's memory limit, which you may also raise)"
     if torch is None or not device.startswith(("auto", "cuda")) or not torch.cuda.is_available():
         return ""
     try:

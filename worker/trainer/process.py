@@ -41,6 +41,7 @@ from raflora.common.system.cores import usable_cores
 from raflora.common.system.durable import write_durably
 from raflora.common.system.failpoints import reach
 from raflora.common.system.memory import paused_collection
+from raflora.common.system.memory_limit import host_memory_bytes
 from raflora.common.tasks import task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import WorkerConfig, client_id_of
@@ -52,11 +53,13 @@ from raflora.worker.trainer.hub_code import refuse_hub_code
 from raflora.worker.trainer.measuring.unchanged_update import warn_if_unchanged
 from raflora.worker.trainer.model.task_files import locate_reference, read_drift, read_remainder, read_slice
 from raflora.worker.trainer.out_of_memory import MicroBatch, free_memory, is_out_of_memory, load_within_memory
-from raflora.worker.trainer.progress import Progress, SendAnswer, Stopped, host_memory_bytes, memory_bytes
+from raflora.worker.trainer.progress import Progress, SendAnswer, Stopped, memory_bytes
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import (
+    GENERATION,
     MAX_LINE_BYTES,
     SOCKET_OPTION,
+    TEST,
     Answer,
     CheckRetention,
     Collect,
@@ -116,6 +119,8 @@ class _Session:
     seed: int  # the federation's seed
     training: MicroBatch
     evaluating: MicroBatch
+    generating: MicroBatch = field(default_factory=MicroBatch)
+    halvings: int = 0  # as in Load
     has_reference: bool = False  # as in ModelOrder
     reference: dict[Evaluate, list[Any]] = field(default_factory=dict)  # its hooks on the model, by its location
     chat: "GeneralChat | None" = None  # as the site asks; None unless the base model is a chat model
@@ -128,6 +133,13 @@ class _Session:
         from raflora.worker.trainer.record_digest import digest_of_data  # noqa: PLC0415
 
         return digest_of_data(self.data)
+
+    @property
+    def answer_batch(self) -> int:
+        """The number of answers with which `generating` starts."""
+        from raflora.worker.trainer.measuring.generation import first_answer_batch  # noqa: PLC0415
+
+        return first_answer_batch(self.model.device)
 
 
 def run() -> NoReturn:
@@ -243,7 +255,7 @@ class _Trainer:
         from raflora.worker.trainer import launched  # noqa: PLC0415 # slow imports wait until the protocol is up
         from raflora.worker.trainer.data_loading import load_site_data  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import load_model  # noqa: PLC0415
-        from raflora.worker.trainer.model.preprocessing import preprocessing_digests, with_chat_default  # noqa: PLC0415
+        from raflora.worker.trainer.model.preprocessing import with_chat_default  # noqa: PLC0415
 
         order = request.order
         config, asked = launched.process_settings(config, self._group)
@@ -271,12 +283,31 @@ class _Trainer:
             from raflora.worker.trainer.activation_cache import keep_frozen  # noqa: PLC0415
 
             preparation, data = keep_frozen(model, preparation, data, self._size)
-        limits = MicroBatch(config.batch_size), MicroBatch()
-        session = _Session(config, model, preparation, data, records, order.seed, *limits, order.has_reference)
+        session = _Session(
+            config,
+            model,
+            preparation,
+            data,
+            records,
+            order.seed,
+            training=MicroBatch(config.batch_size, halvings=request.halvings),
+            evaluating=MicroBatch(halvings=request.halvings),
+            generating=MicroBatch(halvings=request.halvings),
+            halvings=request.halvings,
+            has_reference=order.has_reference,
+        )
         self._session = self._with_chat(session, request, base_folder)
         # The Trainer collects garbage every round; freeze the long-lived objects so that they are not scanned.
         gc.collect()
         gc.freeze()
+        return self._loaded(self._session, request, token_layers)
+
+    def _loaded(self, session: _Session, request: Load, token_layers: tuple[str, ...] | None) -> Loaded:
+        from raflora.worker.trainer.model.preprocessing import preprocessing_digests  # noqa: PLC0415
+
+        config = session.config
+        model = session.model
+        data = session.data
         num_tested = len(data.scored_items(model.task.name))
         return Loaded(
             base_model_digest=model.base_model_digest,
@@ -293,10 +324,10 @@ class _Trainer:
             opt_outs=data.opt_outs,
             num_records=data.count_units(per_person=False),
             num_groups=data.count_units(per_person=True),
-            batched_examples=self._batched_examples(self._session, request.batch_size) if request.batch_size else 0,
+            batched_examples=self._batched_examples(session, request.batch_size) if request.batch_size else 0,
             token_layers=token_layers,
-            is_chat_model=self._session.chat is not None,
-            prompting=_pin_prompting(self._session, request),
+            is_chat_model=session.chat is not None,
+            prompting=_pin_prompting(session, request),
         )
 
     def _with_chat(self, session: _Session, request: Load, base_folder: Path) -> _Session:
@@ -319,9 +350,9 @@ class _Trainer:
         if chat is None:
             return session
         source = ReplaySource(session.model, chat, client_id_of(config.name), data.train, self._group or SINGLE_PROCESS)
-        replay, _ = MicroBatch().fit(
+        replay, _ = MicroBatch(halvings=session.halvings).fit(
             self._synchronized(partial(source.stored_in, config.state_dir)),
-            batch_size=BATCH,
+            batch_size=max(BATCH, session.answer_batch),
             doing="writing conversations for replay",
             device=str(session.model.device),
         )
@@ -505,11 +536,14 @@ class _Trainer:
         session = self._load_slice(request)
         tests = TestData(session.data, session.preparation, session.config.data, session.seed)
         progress = Progress(self._say, "evaluating", self._stopping, session.model.device)
+        generates = request.part == TEST if request.part else request.plan.method == GENERATION
+        sizes = session.generating if generates else session.evaluating
+        usual = EvaluationOptions(session.evaluating.at_most or session.config.batch_size, progress)
 
-        def at_once(micro_batch: int) -> Evaluated:
+        def at_once(size: int) -> Evaluated:
             # Until memory runs out, let each evaluation method choose its own batch size.
-            limit = micro_batch if session.evaluating.at_most else session.config.batch_size
-            pace = EvaluationOptions(limit, progress, self._group or SINGLE_PROCESS)
+            limit = min(size, usual.batch) if sizes.at_most else usual.memory_batch
+            pace = EvaluationOptions(limit, progress, self._group or SINGLE_PROCESS, size)
             if request.part:
                 with adapters_off(session.model.live, with_saved=True) if request.is_base else nullcontext():
                     return held_out_scores(request, session.model, tests, pace)
@@ -521,9 +555,9 @@ class _Trainer:
                 return replace(found, sums={**found.sums, **further})
             return Evaluated(*evaluate_by(request.plan, session.model, tests, pace))
 
-        evaluated, _ = session.evaluating.fit(
+        evaluated, _ = sizes.fit(
             self._synchronized(at_once),
-            batch_size=EvaluationOptions(session.config.batch_size, progress).batch,
+            batch_size=session.answer_batch if generates else usual.batch,
             doing=f"evaluating at LoRA rank {request.lora_rank}",
             device=str(session.model.device),
         )
@@ -647,7 +681,6 @@ class _Trainer:
 
     def _compare(self, request: Compare) -> Collected:
         from raflora.worker.prediction.site_comparison import site_page  # noqa: PLC0415
-        from raflora.worker.trainer.measuring.evaluation import EvaluationOptions  # noqa: PLC0415
 
         def load(given: Evaluate) -> None:
             self._load_slice(given)
@@ -658,7 +691,7 @@ class _Trainer:
         session = self._session_for(request)
         model = session.model
         progress = Progress(self._say, "comparing answers", self._stopping, model.device)
-        page, _ = session.evaluating.fit(
+        page, _ = session.generating.fit(
             self._synchronized(
                 lambda batch: site_page(
                     model,
@@ -670,7 +703,7 @@ class _Trainer:
                     adapters={title: partial(load, given) for title, given in request.adapters.items()},
                 )
             ),
-            batch_size=EvaluationOptions(session.config.batch_size, progress).batch,
+            batch_size=session.answer_batch,
             doing="comparing answers",
             device=str(model.device),
         )
@@ -681,7 +714,7 @@ class _Trainer:
     def _score_answers(self, request: ScoreAnswers) -> Evaluated:
         from raflora.worker.trainer.dp.trial import needs_single_examples  # noqa: PLC0415
         from raflora.worker.trainer.measuring.answer_scoring import AnswerSample  # noqa: PLC0415
-        from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.evaluation import TestData  # noqa: PLC0415
         from raflora.worker.trainer.model.frozen_head import head_frozen  # noqa: PLC0415
         from raflora.worker.trainer.modes import adapters_off  # noqa: PLC0415
 
@@ -696,9 +729,9 @@ class _Trainer:
         sample = AnswerSample(model, tests, request, max(config.policy.min_class_records, config.policy.min_cell_size))
         progress = Progress(self._say, "scoring answers", self._stopping, model.device)
         answer_all = partial(
-            session.evaluating.fit,
+            session.generating.fit,
             self._synchronized(partial(sample.answers, report=progress)),
-            batch_size=1 if is_single else EvaluationOptions(config.batch_size, progress).batch,
+            batch_size=1 if is_single else session.answer_batch,
             doing="scoring answers",
             device=str(model.device),
         )
@@ -722,7 +755,7 @@ class _Trainer:
             raise InvalidRequest("trainer: CheckRetention, but this is no chat model")
         check = session.checks.setdefault(chat.beginning, RetentionCheck(model, chat))
         progress = Progress(self._say, "evaluating", self._stopping, model.device)
-        retention, _ = MicroBatch().fit(
+        retention, _ = MicroBatch(halvings=session.halvings).fit(
             self._synchronized(partial(check.measure, report=progress)),
             batch_size=BATCH,
             doing="answering general questions",

@@ -3,13 +3,13 @@
 The memory functions import torch lazily; by the time that a caller has a device, torch is already loaded.
 """
 
-import os
 import threading
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from raflora.common.errors import RafloraError
+from raflora.common.system.memory_limit import host_memory_bytes
 from raflora.worker.trainer_protocol import Answer, ProgressMade
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class Progress:
 
 
 def memory_bytes(device: "torch.device") -> int:
-    """Return the GPU's total memory, or the host's if the device is a CPU."""
+    """Return the GPU's total memory, or on a CPU the host's, within a container's limit."""
     if device.type != "cpu":
         import torch  # noqa: PLC0415
 
@@ -61,11 +61,6 @@ def memory_bytes(device: "torch.device") -> int:
             return int(torch.mps.recommended_max_memory())
         return int(torch.get_device_module(device).get_device_properties(device).total_memory)
     return host_memory_bytes()
-
-
-def host_memory_bytes() -> int:
-    """Return the machine's total main memory."""
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
 def reserved_bytes(device: "torch.device | None") -> int:

@@ -16,6 +16,7 @@ from raflora.common.errors import ConfigError
 from raflora.common.modes import TrainedParts
 from raflora.common.settings import Section
 from raflora.common.system.durable import write_durably
+from raflora.common.system.memory_limit import machine_memory_bytes
 from raflora.common.validation import format_errors
 from raflora.worker.agent.messages import HandshakeResult, MemoryMeasurement
 from raflora.worker.config import ModelConfig, WorkerConfig
@@ -359,7 +360,9 @@ def _device_mismatch(probe: Probe, loaded: Loaded) -> str:
         return _difference(here, "this worker has loaded")
     if _kind_of(probe.device) != _kind_of(loaded.device):
         return _difference({"device": (probe.device, loaded.device)}, "this worker runs on")
-    if abs(probe.memory_bytes - loaded.memory_bytes) > _MEMORY_TOLERANCE * probe.memory_bytes:
+    # A probe that saw no container's limit still names the rank. The trainer halves a micro-batch that exceeds it.
+    totals = (loaded.memory_bytes, machine_memory_bytes()) if loaded.device == "cpu" else (loaded.memory_bytes,)
+    if all(abs(probe.memory_bytes - total) > _MEMORY_TOLERANCE * probe.memory_bytes for total in totals):
         return _difference({"memory_bytes": (probe.memory_bytes, loaded.memory_bytes)}, "this device has")
     return ""
 

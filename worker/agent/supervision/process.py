@@ -4,6 +4,7 @@ This module never imports torch and does not interpret protocol messages.
 """
 
 import asyncio
+import signal
 import sys
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -94,6 +95,11 @@ class RunningTrainer:
                 await self.listening
         except TimeoutError:
             self.listening.cancel()
+
+    @property
+    def was_killed(self) -> bool:
+        """Whether SIGKILL has ended the trainer, as it does when main memory runs out."""
+        return self.process is not None and self.process.returncode == -signal.SIGKILL
 
     async def epitaph(self) -> str:
         """Describe how the trainer exited, after its pipes have closed."""

@@ -96,6 +96,7 @@ class TrainerProcess:
         self._order: Load | None = None
         self._loaded: Loaded | None = None
         self._is_over = False
+        self._halvings = 0  # as in Load
 
     @property
     def order(self) -> Load | None:
@@ -199,7 +200,7 @@ class TrainerProcess:
         await self.stop()
         self._running = await self._begin()
         try:
-            loaded = await self._send_request(_for_display(order), Loaded, _ignore)
+            loaded = await self._send_request(replace(_for_display(order), halvings=self._halvings), Loaded, _ignore)
         except TaskFailed:
             await self.stop()  # the trainer is alive, but useless to the next task without a model
             raise
@@ -232,6 +233,7 @@ class TrainerProcess:
         if running is None:
             raise RuntimeError("no trainer is running")
         limit_seconds = self._limit_of(request)
+        was_alive = not running.was_killed
         try:
             async with asyncio.timeout(limit_seconds):
                 answer = await _exchange(running, request, on_progress)
@@ -243,6 +245,8 @@ class TrainerProcess:
             await self._interrupt(running, request)
             raise
         except BaseException:
+            if was_alive and running.was_killed and not isinstance(request, DryRun | Preview):
+                self._halve_micro_batch()
             await self.stop()
             raise
         if isinstance(answer, Failed):
@@ -253,6 +257,17 @@ class TrainerProcess:
             await self.stop()
             raise TrainerDied(f"trainer: answered {type(answer).__name__} to {type(request).__name__}")
         return answer
+
+    def _halve_micro_batch(self) -> None:
+        """A trainer that is killed for lack of main memory gets no error, so it cannot do this itself."""
+        if self._is_over or self._script.script:
+            return
+        self._halvings += 1
+        log.warning(
+            "the trainer was killed, probably for lack of memory; the next one takes fewer examples at once",
+            micro_batch=f"1/{1 << self._halvings} of the usual one, and at least 1",
+            advice="to start with it, lower batch_size; if single examples fail too, lower data.max_length or the rank",
+        )
 
     def _limit_of(self, request: Request) -> float:
         """Return the time limit of a request. The site policy limits only the work that the coordinator assigns."""

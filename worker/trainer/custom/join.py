@@ -1,7 +1,6 @@
 """`raflora.join`: federated training with a custom training loop."""
 
 import logging
-import os
 import time
 import warnings
 from collections.abc import Callable
@@ -38,6 +37,7 @@ from raflora.worker.trainer.model.adapter import (
     write_adapter,
 )
 from raflora.worker.trainer.model.task_files import read_drift, read_remainder, read_slice
+from raflora.worker.trainer.progress import memory_bytes
 from raflora.worker.trainer_protocol import (
     End,
     Evaluate,
@@ -440,7 +440,7 @@ class Site:
             tensors=tuple((t.name, t.shape) for t in adapter.spec.tensors),
             num_examples=self.num_examples,
             device=str(adapter.device),
-            memory_bytes=_memory_bytes(adapter.device),
+            memory_bytes=memory_bytes(adapter.device),
             num_test_examples=self._num_test_examples,
             base_model=source,
             token_layers=tuple(sorted(adapter.token_layers)) if lists_token_layers else None,
@@ -534,9 +534,3 @@ def _refuse_privacy() -> None:
         "policy.privacy: per-record clipping and noise cannot be applied to a custom training loop; pass a Trainer to "
         "raflora.federate, which trains with DP-SGD, or remove policy.privacy"
     )
-
-
-def _memory_bytes(device: torch.device) -> int:
-    if device.type == "cuda":
-        return int(torch.cuda.get_device_properties(device).total_memory)
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")

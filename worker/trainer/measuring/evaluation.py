@@ -137,11 +137,17 @@ class EvaluationOptions:
     memory_batch: int | None
     report: Report  # can abort the evaluation by raising
     group: Group = SINGLE_PROCESS  # each process evaluates a shard, and all get the metrics of the full data
+    max_answers: int | None = None  # generated at once; None: `batch`
 
     @property
     def batch(self) -> int:
         """The number of texts per batch."""
         return self.memory_batch or _BATCH
+
+    @property
+    def answer_batch(self) -> int:
+        """The number of answers that are generated at once."""
+        return self.max_answers or self.batch
 
 
 def evaluate_by(
@@ -346,7 +352,7 @@ def _written(
     model: AdaptedModel, examples: Sequence[Example], collator: Collator, max_new_tokens: int, pace: EvaluationOptions
 ) -> tuple[Numbers, Sequence[str]]:
     task: Any = model.task
-    batch = pace.memory_batch or _BATCH
+    batch = pace.answer_batch
     cuts = CutTexts(is_deferred=True)
     texts = write_texts(model, examples, collator, max_new_tokens, batch=batch, report=pace.report, cuts=cuts)
     references = [closest(accepted_in(examples[number]), text) for number, text in enumerate(texts)]
@@ -455,7 +461,7 @@ def _by_generation(work: _Evaluation, answering: SupportsAnswers, rows: Sequence
         work.model,
         prompts,
         writer=DecodingOptions(answering.tokenizer, plan.max_new_tokens, answering.ends),
-        batch=work.pace.batch,
+        batch=work.pace.answer_batch,
         report=work.pace.report,
         references=[each[0] for each in accepted],
     )

@@ -23,6 +23,9 @@ from raflora.worker.trainer.tasks.vision.processor import ImagePrompt, image_inp
 from raflora.worker.trainer.training import Report
 
 Tokens = Sequence[int]
+# Every new token reads all weights, whatever the batch, and no activations are kept for a backward pass.
+_CPU_ANSWERS = 16
+_GPU_ANSWERS = 64
 _START_TOKENS = 4  # with which a decoder begins, at most
 # A checkpoint's start tokens are kept, but not the lengths and penalties that suited its earlier task.
 _GREEDY = {"do_sample": False, "num_beams": 1, "min_length": 0, "no_repeat_ngram_size": 0, "repetition_penalty": 1.0}
@@ -94,6 +97,11 @@ class CutTexts:
             log.warning(
                 "texts cut at max_new_tokens", max_new_tokens=limit, cut=sum(cut), of=len(cut), **longer, why=why
             )
+
+
+def first_answer_batch(device: torch.device) -> int:
+    """Return how many answers a worker generates at once until memory runs out, whatever its training micro-batch."""
+    return _CPU_ANSWERS if device.type == "cpu" else _GPU_ANSWERS
 
 
 def generate(

@@ -34,7 +34,7 @@ def held_out_scores(request: Evaluate, model: AdaptedModel, tests: TestData, pac
     if not asked.questions:
         return found
     references = data.references.train
-    answered = asked.records(asked.answers(pace.batch, pace.report))
+    answered = asked.records(asked.answers(pace.answer_batch, pace.report))
     metric = metric_for(answered, references, request.plan.answer_metric)
     scores = [record.mean_score(partial(score, metric)) for record in answered]
     constant = constant_total(partial(score, metric), references, answered) / len(answered)

@@ -25,7 +25,12 @@ from raflora.common.tasks import CUSTOM, task_spec
 from raflora.worker import peft_format
 from raflora.worker.config import ModelConfig
 from raflora.worker.offloading import OffloadedParts
-from raflora.worker.trainer.accelerator import avoid_quadratic_attention, limit_memory, warn_about_device
+from raflora.worker.trainer.accelerator import (
+    avoid_attention_plans,
+    avoid_quadratic_attention,
+    limit_memory,
+    warn_about_device,
+)
 from raflora.worker.trainer.distributed.fsdp import Sharding, check_shardable, shard_base
 from raflora.worker.trainer.model.base_model import (
     device_of,
@@ -34,6 +39,7 @@ from raflora.worker.trainer.model.base_model import (
     load_base,
     resolve_folder,
     set_current_gpu,
+    weight_files,
 )
 from raflora.worker.trainer.model.core import live_cores, put_core
 from raflora.worker.trainer.model.core_with_slice import Removable, add_cores, freeze_cores, set_drift, trained_cores
@@ -45,7 +51,7 @@ from raflora.worker.trainer.model.remainder import add_remainder
 from raflora.worker.trainer.model.targets import is_transposed, resolve_heads, resolve_targets
 from raflora.worker.trainer.model.token_layers import find_token_layers
 from raflora.worker.trainer.modes import computing_dtype, is_quantized
-from raflora.worker.trainer.out_of_memory import free_memory
+from raflora.worker.trainer.out_of_memory import failing_in_time, free_memory
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import ModelError, TaskType
 from raflora.worker.trainer_protocol import ModelOrder
@@ -167,11 +173,13 @@ def load_model(
         set_current_gpu(device)
         limit_memory(device)
         avoid_quadratic_attention()
+        avoid_attention_plans()
     parts = OffloadedParts.of(config.offload, is_private=is_private or order.trains_core)
     if is_private and config.offload in ("optimizer", "blocks"):
         log.info("the optimizer is not offloaded", why="a privacy budget clips each example's gradient on the GPU")
     adapt = partial(_adapted, order=order, placement=division or parts, folder=folder, digest=digest)
-    model = adapt(with_gpu_dtype(config, folder, device, is_private=is_private))
+    with failing_in_time(device.type, mapped_bytes=sum(path.stat().st_size for path in weight_files(folder))):
+        model = adapt(with_gpu_dtype(config, folder, device, is_private=is_private))
     # A sharded model computes only together with the other processes.
     if device.type == "cpu" or model.dtype != torch.float16 or division or not overflows(model.live, device):
         return model
