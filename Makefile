@@ -66,7 +66,7 @@ search: setup  ## the long tests that CI runs: whole federations, a kill at ever
 test-and-search: setup  ## both in one run, as in CI, which collects the tests and loads the fork servers only once
 	$(RUN_TIER) -m "not nightly and not rivals" --in-memory --slowest-files 30 $(PYTEST)
 
-nightly: setup  ## the tests that CI omits for this commit; resumes an interrupted run: make nightly FILES=tests/scenarios/test_kills.py
+nightly: setup  ## the tests that CI omits; resumes an interrupted run: make nightly FILES=tests/scenarios/test_kills.py
 	@.ci/install nightly
 	$(RUN_TIER) -m nightly --resume --strict-skips $(PYTEST) $(FILES)
 

@@ -1,15 +1,14 @@
 """A pytest plugin that moves the tests in slow_tests.txt to a longer tier, and the command that extends that list.
 
-A test listed under `search` gets that mark. One listed under `rotate` gets it too, but CI runs it only for one commit
-in ROTATION: for the others it also gets the mark `nightly`. The first variant of a parametrized test never rotates.
+A test that is listed under `search` or `nightly` gets that mark, for every commit. Only a further variant of a
+parametrized test can become nightly, and none of a test of privacy or of bad input.
 No test ever fails because of its duration.
 
 python tests/slow_tests.py RECORD...
 """
 
-import subprocess
+import re
 import sys
-import zlib
 from collections.abc import Generator, Iterable, Sequence
 from enum import IntEnum
 from pathlib import Path
@@ -19,21 +18,29 @@ from tiers import Result, read_record, tier_of
 
 LIST = Path("tests/slow_tests.txt")
 QUICK_SECONDS = 0.1  # a slower test leaves the quick tier
-SLOW_SECONDS = 0.3  # a slower variant rotates, and a slower quick test is reported
-ROTATION = 8
+SLOW_SECONDS = 0.3  # a slower quick test is reported
+NIGHTLY_SECONDS = 2.0  # a slower variant leaves CI
 MAX_REPORTED = 10
 # Both tuples hold prefixes of test IDs, and take precedence over the list. Marks in a test's file still apply.
 ALWAYS_QUICK = (
     "tests/integration/test_language_model_federation.py::",  # real coordinator and worker processes
-    "tests/unit/test_language_pins.py::",
+    "tests/unit/test_language_pins.py::test_a_pin_has_what_init_writes",
+    "tests/unit/test_language_pins.py::test_the_reference_federation",
     "tests/unit/test_recipe_pins.py::",
 )
 ALWAYS_IN_CI = (  # every variant of these backs a promise in the docs
     "tests/integration/test_reference_runs.py::",
+    "tests/integration/test_stored_sites.py::",
+    "tests/unit/test_language_pins.py::",
     "tests/scenarios/test_kills",
     "tests/scenarios/test_two_coordinators.py::test_a_kill_at_every_step",
     "tests/unit/test_journal_chain.py::test_a_migration_survives_being_killed_at_any_step",
-    "tests/unit/test_privacy_audit.py::",
+)
+# So does every test with one of these words in its ID.
+SAFETY_WORDS = re.compile(
+    r"(?<![a-z])(dp|priva|epsilon|budget|ledger|nois|secure|masked|leak|audit|egress|policy|consent|opt_out|token_layers"
+    r"|consistency_round|fixed_parts|bad_input|hostile)",
+    re.IGNORECASE,
 )
 _HEADER = "# `make slow-tests` writes this list, and slow_tests.py explains it. Delete a test that is fast now.\n"
 
@@ -43,18 +50,17 @@ class Move(IntEnum):
 
     NONE = 0
     SEARCH = 1
-    ROTATE = 2
+    NIGHTLY = 2
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marks
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     listed = read_list(config.rootpath / LIST)
-    commit = _read_commit(config.rootpath)
     for item, allowed in allowed_moves(items).items():
         move = min(listed.get(item.nodeid, Move.NONE), allowed)
         if move >= Move.SEARCH:
             item.add_marker("search")
-        if move is Move.ROTATE and not is_selected(item.nodeid, commit):
+        if move is Move.NIGHTLY:
             item.add_marker("nightly")
     items.sort(key=lambda item: not item.nodeid.startswith(ALWAYS_QUICK))  # the longest quick tests start first
 
@@ -63,7 +69,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
     """Name the tests of the quick tier that have become slow."""
     recorder = config.pluginmanager.get_plugin("recorder")
     quick = (result for result in (recorder.results if recorder else ()) if result.tier == "test")
-    slow = [result for result in quick if move_for(result) is Move.ROTATE and not result.test.startswith(ALWAYS_QUICK)]
+    movable = (result for result in quick if move_for(result) and not result.test.startswith(ALWAYS_QUICK))
+    slow = [result for result in movable if result.own_seconds > SLOW_SECONDS]
     if slow:
         terminalreporter.section(f"{len(slow)} quick tests took more than {SLOW_SECONDS} s")
         for result in sorted(slow, key=lambda result: -result.own_seconds)[:MAX_REPORTED]:
@@ -80,24 +87,19 @@ def allowed_moves(items: Iterable[pytest.Item]) -> dict[pytest.Item, Move]:
         if tier not in ("test", "search") or item.nodeid.startswith(ALWAYS_QUICK):
             continue
         function = item.nodeid.partition("[")[0]
-        if function in functions and not item.nodeid.startswith(ALWAYS_IN_CI):
-            moves[item] = Move.ROTATE
+        if function in functions and not (item.nodeid.startswith(ALWAYS_IN_CI) or SAFETY_WORDS.search(item.nodeid)):
+            moves[item] = Move.NIGHTLY
         elif tier == "test":
             moves[item] = Move.SEARCH
         functions.add(function)
     return moves
 
 
-def is_selected(test: str, commit: int) -> bool:
-    """Whether CI runs this rotating test for this commit."""
-    return zlib.crc32(test.encode()) % ROTATION == commit % ROTATION
-
-
 def move_for(result: Result) -> Move:
     """The move that a test's duration calls for. A failed test may have timed out, so it does not count."""
     if result.outcome != "passed" or result.own_seconds <= QUICK_SECONDS:
         return Move.NONE
-    return Move.ROTATE if result.own_seconds > SLOW_SECONDS else Move.SEARCH
+    return Move.NIGHTLY if result.own_seconds > NIGHTLY_SECONDS else Move.SEARCH
 
 
 def read_list(file: Path) -> dict[str, Move]:
@@ -124,7 +126,7 @@ def update_list(records: Sequence[Path]) -> None:
     moves = {test: min(move, collection.allowed.get(test, Move.NONE)) for test, move in sorted(wanted.items())}
     lines = [f"{move.name.lower()} {test}\n" for test, move in moves.items() if move > collection.marked.get(test, 0)]
     LIST.write_text(_HEADER + "".join(lines), encoding="utf-8")
-    print(f"{LIST} lists {len(lines)} tests, of which {list(moves.values()).count(Move.ROTATE)} rotate.")
+    print(f"{LIST} lists {len(lines)} tests, of which {list(moves.values()).count(Move.NIGHTLY)} are nightly.")
 
 
 class _Collection:
@@ -136,12 +138,6 @@ class _Collection:
         self.marked = {item.nodeid: Move.SEARCH for item in items if tier_of(item) == "search"}
         yield
         items.clear()  # so that pytest prints none of them
-
-
-def _read_commit(root: Path) -> int:
-    """The hash of the checked-out commit, or 0 outside a git repository."""
-    command = ["git", "rev-parse", "--quiet", "--verify", "HEAD"]
-    return int(subprocess.run(command, cwd=root, check=False, capture_output=True, text=True).stdout or "0", 16)
 
 
 if __name__ == "__main__":

@@ -152,17 +152,16 @@ def test_a_listed_test_leaves_the_quick_tier_and_is_counted(project: Path, proce
 def test_ci_keeps_the_first_slow_variant_and_nightly_has_those_that_it_omits(project: Path) -> None:
     (project / "test_a.py").write_text(VARIANTS)
     first, *further = variants = [f"test_a.py::test[{n}]" for n in range(20)]
-    (project / slow_tests.LIST).write_text("".join(f"rotate {test}\n" for test in variants))
-    author = ("-c", "user.name=Ada", "-c", "user.email=ada@example.org", "-c", "commit.gpgsign=false")
-    subprocess.run(["git", *author, "commit", "--quiet", "--allow-empty", "-m", "Start"], cwd=project, check=True)
-    commit = int(subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=project), 16)
-    in_ci = {first, *(test for test in further if slow_tests.is_selected(test, commit))}
-    assert collect(project, "-m", "search and not nightly") == in_ci
-    assert collect(project, "-m", "nightly") == {"test_a.py::test[large]", *variants} - in_ci
+    (project / slow_tests.LIST).write_text("".join(f"nightly {test}\n" for test in variants))
+    assert collect(project, "-m", "search and not nightly") == {first}
+    assert collect(project, "-m", "nightly") == {"test_a.py::test[large]", *further}
 
 
-def test_a_rotated_variant_is_selected_once_in_a_rotation() -> None:
-    assert sum(slow_tests.is_selected("test_a.py::test[1]", commit) for commit in range(slow_tests.ROTATION)) == 1
+def test_ci_keeps_every_variant_of_a_privacy_test(project: Path) -> None:
+    (project / "test_dp_training.py").write_text(VARIANTS)
+    variants = {f"test_dp_training.py::test[{n}]" for n in range(20)}
+    (project / slow_tests.LIST).write_text("".join(f"nightly {test}\n" for test in variants))
+    assert collect(project, "-m", "search and not nightly") == variants
 
 
 def test_the_list_does_not_move_the_recipe_pins(project: Path) -> None:
@@ -188,7 +187,7 @@ def test_an_update_adds_slow_tests_and_removes_only_missing_ones(project: Path) 
     (project / "record").write_text("".join(json.dumps(asdict(result)) + "\n" for result in results))
     assert run_python(project, slow_tests.__file__, "record").returncode == 0
     expected = dict.fromkeys(("test_a.py::test_first", "test_a.py::test_second", "test_b.py::test[2]"), Move.SEARCH)
-    expected["test_b.py::test[3]"] = Move.ROTATE
+    expected["test_b.py::test[3]"] = Move.NIGHTLY
     assert slow_tests.read_list(project / slow_tests.LIST) == expected
 
     (project / "test_a.py").write_text("1 / 0")

@@ -26,7 +26,6 @@ EXPECTED_SKIPS = (
     "may not mount",
     "no file system can be mounted",  # RAFLORA_TEST_MUST_MOUNT forbids this skip where mounting is allowed
     "needs a second server",
-    "is not in this clone",
     "DeepSpeed is",  # `make test-deepspeed` has an environment of its own
     "RAFLORA_DATA",
 )
