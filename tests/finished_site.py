@@ -1,10 +1,12 @@
-"""The folders of a chat federation that 0.8.9 finished, with what that release printed for its first site.
+"""The folders of a chat federation that a release finished, with what that release printed for its first site.
 
-`python tests/finished_site.py` has the release write tests/stored/site-1ad632b9.tar.gz. It uses only the command line.
+`python tests/finished_site.py COMMIT` has the release write tests/stored/site-COMMIT.tar.gz.
+It uses only the command line.
 """
 
 import json
 import subprocess
+import sys
 import tarfile
 import tempfile
 from contextlib import chdir
@@ -14,7 +16,7 @@ from gguf_servers import free_port
 from releases import release_of
 from tiny_models import tiny_llama
 
-ARCHIVE = Path(__file__).with_name("stored") / "site-1ad632b9.tar.gz"
+VERSIONS = {"1ad632b9": "0.8.9", "25ba0b4c": "0.10.0"}
 COMMANDS = {
     "personalize": ("personalize", "a", "--format=json"),
     "predict": ("predict", "a", "a-test.jsonl", "--compare", "--max-new-tokens=4", "--format=json"),
@@ -23,9 +25,13 @@ _ORIGIN = "origin.txt"
 _SETTINGS = ("rounds.num_rounds=2", "adapter.global_rank=4", "evaluation.scored_answers=0")
 
 
-def unpack(folder):
-    """Extract the archive as if it had been written in this folder. That release stores absolute paths."""
-    with tarfile.open(ARCHIVE) as archive:
+def archive_of(revision):
+    return Path(__file__).with_name("stored") / f"site-{revision}.tar.gz"
+
+
+def unpack(folder, revision):
+    """Extract the archive as if it had been written in this folder, since it has absolute paths."""
+    with tarfile.open(archive_of(revision)) as archive:
         archive.extractall(folder, filter="tar")
     origin = (folder / _ORIGIN).read_text()
     for file in (file for pattern in ("*.json", "*.toml") for file in folder.rglob(pattern)):
@@ -57,9 +63,9 @@ def _federate(release):
         coordinator.wait()
 
 
-def _record():
+def _record(revision):
     with tempfile.TemporaryDirectory() as temporary:
-        release = release_of("1ad632b9", Path(temporary, "release"), "0.8.9")
+        release = release_of(revision, Path(temporary, "release"), VERSIONS[revision])
         folder = Path(temporary, "finished")
         folder.mkdir()
         with chdir(folder):
@@ -67,9 +73,9 @@ def _record():
             Path(_ORIGIN).write_text(str(folder))
             for name, arguments in COMMANDS.items():
                 Path(f"{name}.json").write_text(release.run(*arguments))
-        with tarfile.open(ARCHIVE, "w:gz") as archive:
+        with tarfile.open(archive_of(revision), "w:gz") as archive:
             archive.add(folder, ".", filter=lambda member: member.replace(uid=0, gid=0, uname="", gname="", deep=False))
 
 
 if __name__ == "__main__":
-    _record()
+    _record(sys.argv[1])

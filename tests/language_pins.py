@@ -6,7 +6,9 @@ Server momentum starts in round 3, and a site's momentum and carried error in ro
 that a case stays as it is when `raflora init` changes.
 """
 
+import atexit
 import json
+import shutil
 import tempfile
 from dataclasses import replace
 from functools import cache
@@ -26,6 +28,7 @@ from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
+from raflora.simulation.experiment import PrivacySection
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import load_data
 from raflora.worker.trainer.model.adapter import load_model
@@ -60,32 +63,77 @@ _UNEQUAL = (36, 30, 24, 24, 24)  # the first two take more than four steps in a 
 _SECURE = {"method": "raflora-factors", "masked": True, "secure_reports": True}
 _SHORT_ROUNDS = {"rounds": {"passes": 2 / 3, "min_records": 8}}
 _UNCOMPRESSED = {"adapter": {"wire_dtype": "float32", "transfer": "values"}}
-_BALANCED = {"step_weights": "balanced"}  # what `init` writes since 0.9.0
-CASES = {  # the sites' records, and the changes of the settings
-    "plain": (_UNEQUAL, {}),
-    "secure": (_UNEQUAL, {"aggregation": _SECURE}),
-    "skipping": ((48, 48, 48, 24, 48), _SHORT_ROUNDS),
-    "few records": (_UNEQUAL, {"rounds": {"adapt_to_size": True}}),
-    "uncompressed": (_UNEQUAL, _UNCOMPRESSED),
-    "balanced, uncompressed": (_UNEQUAL, {**_UNCOMPRESSED, "aggregation": _BALANCED}),
-    "balanced, secure, skipping": ((48, 48, 48, 24, 48), {**_SHORT_ROUNDS, "aggregation": _SECURE | _BALANCED}),
-    "secure, uncompressed": (_UNEQUAL, {**_UNCOMPRESSED, "aggregation": _SECURE}),
+_BALANCED = {"step_weights": "balanced"}
+_SKIPPING = (48, 48, 48, 24, 48)
+_SUMS = {"method": "raflora-factors"}  # of a large model
+# The settings that the pins scale down to the tiny model, and those that only say when to wait or what to report.
+UNPINNED = {"target_modules", "global_rank", "batch_size", "passes", "num_rounds", "evaluate_every", "scored_answers"}
+UNPINNED |= {"min_clients", "quorum", "round_deadline_seconds", "max_wait_seconds", "first_round_seconds"}
+
+
+def _changed(settings, *changes):
+    for change in changes:
+        settings = {name: settings.get(name, {}) | change.get(name, {}) for name in settings | change}
+    return settings
+
+
+def _of_0_8_9(*changes):
+    return _changed(SETTINGS_OF_0_8_9, *changes)
+
+
+def _of_0_10_0(*changes):
+    rounds = {"max_passes": 6, "adapt_to_size": True, "continue_schedule": True, "evaluate_every": 1}
+    training = {"local_epochs": 1, "freeze_token_layers": False, "replay": True}
+    aggregation = {"shrinkage": "sqrt-share", **_BALANCED}
+    return _of_0_8_9({"rounds": rounds, "aggregation": aggregation, "training": training}, *changes)
+
+
+_PRIVATE = {
+    "model": SETTINGS_OF_0_8_9["model"],
+    "adapter": {"target_modules": ["q_proj", "down_proj"], "global_rank": 4},
+    "rounds": {"num_rounds": ROUNDS, "min_clients": 3, "evaluate_every": 0, "continue_schedule": True},
+    "aggregation": _SECURE | {"method": "core", "epsilon": 8, "private_step": "orthogonal", "momentum": 0.5},
+    "training": {"learning_rate": 1e-2, "final_fraction": 0.3, "batch_size": 32, "replay": True},
+}
+CASES = {  # the sites' records, and the settings
+    "plain": (_UNEQUAL, _of_0_8_9()),
+    "secure": (_UNEQUAL, _of_0_8_9({"aggregation": _SECURE})),
+    "skipping": (_SKIPPING, _of_0_8_9(_SHORT_ROUNDS)),
+    "few records": (_UNEQUAL, _of_0_8_9({"rounds": {"adapt_to_size": True}})),
+    "uncompressed": (_UNEQUAL, _of_0_8_9(_UNCOMPRESSED)),
+    "balanced, uncompressed": (_UNEQUAL, _of_0_8_9(_UNCOMPRESSED, {"aggregation": _BALANCED})),
+    "balanced, secure, skipping": (_SKIPPING, _of_0_8_9(_SHORT_ROUNDS, {"aggregation": _SECURE | _BALANCED})),
+    "secure, uncompressed": (_UNEQUAL, _of_0_8_9(_UNCOMPRESSED, {"aggregation": _SECURE})),
+    "0.10.0": (_UNEQUAL, _of_0_10_0()),
+    "0.10.0, secure": (_UNEQUAL, _of_0_10_0({"aggregation": _SECURE})),
+    "0.10.0, few records": (_UNEQUAL, _of_0_10_0()),
+    "0.10.0, large model": (_UNEQUAL, _of_0_10_0({"aggregation": _SUMS})),
+    "0.10.0, uncompressed": (_UNEQUAL, _of_0_10_0(_UNCOMPRESSED, {"rounds": {"max_passes": None}})),
+    "0.10.0, private": (_UNEQUAL, _PRIVATE),
 }
 _NUM_RECORDS = 216
+_VALIDATION = 4  # records per site, where a case is evaluated
 _PROJECTIONS = 32
 
 
 def setup_of(case):
     """Return the simulated federation of a case."""
-    sizes, changes = CASES[case]
-    settings = {name: section | changes.get(name, {}) for name, section in SETTINGS_OF_0_8_9.items()}
-    work = tiny_language_model()[0]
+    sizes, settings = CASES[case]
+    work = tiny_language_model(scale_of(case))[0]
     manifest = Manifest.of(CoordinatorConfig.model_validate({"name": "pins", **settings}), work.spec, "")
-    rows = np.split(np.arange(_NUM_RECORDS), np.cumsum(sizes))
-    sites = [SimulatedClient(f"site{n}", rank, rows[n], rows[n][:0]) for n, rank in enumerate(RANKS)]
-    setup = Setup(manifest, sites, work)
+    *rows, rest = np.split(np.arange(_NUM_RECORDS), np.cumsum(sizes))
+    validation = [rest[n :: len(RANKS)][:_VALIDATION] for n in range(len(RANKS))]
+    sites = [SimulatedClient(f"site{n}", rank, rows[n], validation[n]) for n, rank in enumerate(RANKS)]
+    setup = Setup(manifest, sites, work, privacy=PrivacySection(epsilon=8) if "private" in case else None)
+    if settings["rounds"].get("adapt_to_size") and "few records" not in case:
+        setup = with_recipe(setup, "few_records=0")
     # Nor are the directions shortened from which a site estimates their rotation.
     return with_recipe(setup, "momentum_projection=99 momentum_ridge=1e-9") if "uncompressed" in case else setup
+
+
+def scale_of(case):
+    """With weights as small as a new model's, the adapter hardly changes an answer, so replay would have no effect."""
+    return 8 if CASES[case][1]["training"].get("replay") else 1
 
 
 def with_recipe(setup, changes):
@@ -109,7 +157,8 @@ def projections_of(products):
 
 
 def products_of(adapter):
-    return {name: each.lora_B @ each.lora_A for name, each in adapter.modules.items()}
+    """Return each layer's change, or the core matrices of a private federation, which trains nothing else."""
+    return {name: each.lora_B @ each.lora_A for name, each in adapter.modules.items()} or adapter.tensors
 
 
 def distance_to_pin(case, products):
@@ -119,19 +168,24 @@ def distance_to_pin(case, products):
 
 
 @cache
-def tiny_language_model():
+def tiny_language_model(scale):
     """Return the simulation's trainer, the model without an adapter, and the examples."""
-    with tempfile.TemporaryDirectory() as folder:
-        order = ModelOrder("causal-lm", (), tuple(SETTINGS_OF_0_8_9["adapter"]["target_modules"]), (), 4, seed=0)
-        model = load_model(ModelConfig(path=str(tiny_llama(Path(folder, "model"))), device="cpu", offline=True), order)
-        file = Path(folder, "records.jsonl")
-        records = ({"prompt": f"{text(n)} {n}", "response": " ".join(words(n)[1:])} for n in range(_NUM_RECORDS))
-        file.write_text("\n".join(map(json.dumps, records)))
-        config = DataConfig(train=str(file), test=str(file), prompt_column="prompt", response_column="response")
-        preparation = model.task.prepare(model.folder, model.base, model.labels, config)
-        data = load_data(config, preparation, seed=0, offline=True, task="causal-lm")
-        examples = Examples(list(data.train), (), preparation.collator)
-        return TorchWork(model, examples), AutoModelForCausalLM.from_pretrained(model.folder), examples
+    folder = tempfile.mkdtemp()
+    atexit.register(shutil.rmtree, folder)  # a private round reads the tokenizer again
+    order = ModelOrder("causal-lm", (), tuple(SETTINGS_OF_0_8_9["adapter"]["target_modules"]), (), 4, seed=0)
+    base = AutoModelForCausalLM.from_pretrained(tiny_llama(Path(folder, "model")))
+    for weight in base.parameters():
+        weight.data *= scale if weight.ndim == 2 else 1
+    base.save_pretrained(Path(folder, "model"))
+    model = load_model(ModelConfig(path=str(Path(folder, "model")), device="cpu", offline=True), order)
+    file = Path(folder, "records.jsonl")
+    records = ({"prompt": f"{text(n)} {n}", "response": " ".join(words(n)[1:])} for n in range(_NUM_RECORDS))
+    file.write_text("\n".join(map(json.dumps, records)))
+    config = DataConfig(train=str(file), test=str(file), prompt_column="prompt", response_column="response")
+    preparation = model.task.prepare(model.folder, model.base, model.labels, config)
+    data = load_data(config, preparation, seed=0, offline=True, task="causal-lm")
+    examples = Examples(list(data.train), (), preparation.collator)
+    return TorchWork(model, examples), base, examples
 
 
 def _record():
@@ -143,7 +197,7 @@ def _record():
         adapter = trained(setup_of(case)).adapter
         projections = [float(f"{each:.6g}") for each in projections_of(products_of(adapter))]
         pins[case] = {"arithmetic": arithmetic(), "digest": digest_of(encode(adapter)), "projections": projections}
-    FILE.write_text(json.dumps(pins, indent=1) + "\n")
+        FILE.write_text(json.dumps(pins, indent=1) + "\n")
 
 
 if __name__ == "__main__":

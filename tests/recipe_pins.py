@@ -76,7 +76,7 @@ def pinned_settings():
     found = {}
     for task, model, start in product(TASKS, MODELS, ("cold", "warm")):
         for protection in _protections_of(task) + _protections_of(task, "5"):
-            written = _written(task, protection, *MODELS[model], is_warm=start == "warm")
+            written = written_by_init(task, protection, *MODELS[model], is_warm=start == "warm")
             found[f"{task}/{protection}/{model}/{start}"] = _lines({name: written.get(name, {}) for name in _SECTIONS})
     for task, model, preset in product(TASKS, MODELS, ("init-0.5.0", "init-0.3.0")):
         narrowest, per_rank = MODELS[model]
@@ -140,7 +140,7 @@ def _protections_of(task, recipe="4"):
     return [name for name in PROTECTIONS if (task, name) != (CUSTOM, "private") and PROTECTIONS[name].recipe == "4"]
 
 
-def _written(task, protection, narrowest, per_rank, *, is_warm=False):
+def written_by_init(task, protection, narrowest, per_rank, *, is_warm=False):
     labels = CASES[task].labels if task in CASES else ()
     text = f'[model]\nbase_model = "tiny"\ntask = "{task}"\nlabels = {json.dumps(labels)}\n\n[adapter]\n'
     text += 'initial = "earlier"\n' * is_warm
@@ -148,7 +148,7 @@ def _written(task, protection, narrowest, per_rank, *, is_warm=False):
 
 
 def _config(task, protection, spec, training):
-    settings = _written(task, protection, spec.largest_rank, 0)
+    settings = written_by_init(task, protection, spec.largest_rank, 0)
     settings["adapter"] |= {"target_modules": ["all-linear"], "modules_to_save": ["classifier"]}
     settings["training"] |= training
     settings["rounds"] |= {"evaluate_every": 0, "num_rounds": num_rounds_of(CoordinatorConfig.model_validate(settings))}

@@ -1,8 +1,8 @@
 """A default language model's federation in one flat file: what the sites train, and how the coordinator merges it.
 
 Every rule that decides the global adapter is written out, with its constants and with dense matrices. The service
-computes the same adapter up to rounding (tests/unit/test_language_pins.py). Only three things come from its code: the
-initial adapter, the download and the order of a site's records.
+computes the same adapter up to rounding (tests/unit/test_language_pins.py). Only four things come from its code: the
+initial adapter, the download, the order of a site's records, and the conversations that the base model writes.
 
 Left out are the compression of changes, secure aggregation, clipping, the planning of rounds, skipped rounds, the rule
 for few records, and the local pass. docs/explanation/method.md has those, and the reasons.
@@ -10,6 +10,7 @@ for few records, and the local pass. docs/explanation/method.md has those, and t
 
 from dataclasses import dataclass
 from math import exp, log, sqrt
+from random import Random
 
 import torch
 from torch.func import functional_call
@@ -26,6 +27,7 @@ PARTS = 3  # a pass over a site's records takes three rounds
 MUON_MOMENTUM = 0.8
 STEP_OF_A = 60  # a step's spectral norm over the learning rate
 STEP_OF_B = 80  # the same, relative to the base model's weights
+REPLAY_WEIGHT = 0.8
 
 
 @dataclass
@@ -48,26 +50,29 @@ def federate(model, examples, collator, manifest, sites):
     """Return each adapted layer's change after all rounds.
 
     `model` is a transformers model without an adapter, and `manifest` holds the federation's settings. Each site has a
-    rank, and the indices of its records among the tokenized `examples`.
+    rank and the indices of its records among the tokenized `examples`, and comes with its conversations for replay.
     """
     num_rounds = round(manifest.rounds.passes * PARTS)
     adapter = tensors_of(manifest.first_adapter())  # by layer, (B, A): B is zero, and A has random orthonormal rows
     earlier = adapter
-    last_round = {site.client_id: {} for site in sites}
+    last_round = {site.client_id: {} for site, _ in sites}
     for number in range(1, num_rounds + 1):
         rate = LEARNING_RATE * (1 - (1 - FINAL_FRACTION) * (number - 1) / (num_rounds - 1))
         rate *= sqrt(min(1, 20 / num_rounds))  # the noise of many rounds adds up
         updates = []
         weights = []
-        for site in sites:
+        for site, conversations in sites:
             layers = download(manifest, adapter, site.rank)
             batches = [collator([examples[n] for n in batch]) for batch in next_batches(manifest, site, number)]
             keep_momentum(layers, last_round[site.client_id])
-            train(model, layers, batches, rate)
+            random = Random(manifest.plan(number, site.client_id).seed)  # noqa: S311
+            order = random.sample(range(len(conversations)), 2 * len(batches))
+            replayed = [conversations[order[2 * step : 2 * step + 2]] for step in range(len(batches))]
+            train(model, layers, batches, replayed, rate)
             last_round[site.client_id] = layers
             updates.append(layers)
             weights.append(update_weight(site.num_examples, manifest))
-        beta = server_momentum([site.num_examples for site in sites]) if number >= 3 else 0.0
+        beta = server_momentum([site.num_examples for site, _ in sites]) if number >= 3 else 0.0
         merged = {
             name: merge(adapter[name], earlier[name], [update[name] for update in updates], weights, beta)
             for name in adapter
@@ -79,18 +84,18 @@ def federate(model, examples, collator, manifest, sites):
 # ---------------------------------------------------------------- a site
 
 
-def train(model, layers, batches, rate):
+def train(model, layers, batches, replayed, rate):
     """Take one Muon step per batch. Its length does not depend on the gradient's."""
     base = {name: model.get_submodule(name).weight.detach() for name in layers}
     rank, global_rank = next((len(layer.A), len(layer.K)) for layer in layers.values())
     of_B = STEP_OF_B * weight_scale(base.values()) / sqrt(len(layers)) * min(4, sqrt(global_rank / rank))
     rate *= sqrt(4 / max(4, len(batches)))  # the noise of many steps adds up
-    for batch in batches:
+    for batch, conversations in zip(batches, replayed, strict=True):
         weights = {f"{name}.weight": base[name] + layer.product() for name, layer in layers.items()}
-        functional_call(model, weights, (), batch).loss.backward()
-        for name, layer in layers.items():
-            if is_token_layer(name):
-                continue
+        loss = functional_call(model, weights, (), batch).loss
+        logits = functional_call(model, weights, (conversations.tokens,)).logits
+        (loss + REPLAY_WEIGHT * divergence(logits, conversations)).backward()
+        for layer in layers.values():
             steps = STEP_OF_A, of_B, of_B / 2
             for matrix, velocity, step in zip((layer.A, layer.B, layer.K), layer.velocities, steps, strict=True):
                 if matrix.grad.any():  # A has no gradient while B is zero
@@ -98,6 +103,25 @@ def train(model, layers, batches, rate):
                     velocity.mul_(MUON_MOMENTUM).add_(gradient)
                     matrix.data -= rate * step * orthogonalized(gradient + MUON_MOMENTUM * velocity)
                 matrix.grad = None
+
+
+def divergence(logits, conversations):
+    """Return the mean KL(base model || adapted model) over the answers, in which the n-th token counts 1 / n."""
+    total = weights = 0
+    written = conversations.is_answer.shape[1]
+    for row, chances in enumerate(logits[:, -written - 1 : -1].softmax(dim=-1)):
+        place = 0
+        for position, is_answer in enumerate(conversations.is_answer[row]):
+            place = place + 1 if is_answer else 0
+            if place:
+                tops = (
+                    conversations.probabilities[row, position],
+                    chances[position, conversations.top_tokens[row, position]],
+                )
+                base, adapted = (torch.cat([top, 1 - top.sum()[None]]) for top in tops)  # all other tokens count as one
+                total += (base * (base / adapted).log()).sum() / place
+                weights += 1 / place
+    return total / weights
 
 
 def orthogonalized(matrix):
@@ -118,11 +142,6 @@ def weight_scale(weights):
     return exp(sum(logarithms) / len(logarithms))
 
 
-def is_token_layer(name):
-    """Return whether a Llama's layer sees only the token. Its update would list the words of the site's records."""
-    return name.endswith(tuple(f"layers.0.self_attn.{each}_proj" for each in "qkv"))
-
-
 def keep_momentum(layers, last_round):
     """Continue with the last round's momentum. The merge has rotated the directions, so it is rotated alike."""
     for name, last in last_round.items():
@@ -141,12 +160,11 @@ def keep_momentum(layers, last_round):
 def update_weight(num_examples, manifest):
     """Return a site's weight. A site moves with the root of its steps, so that is divided out.
 
-    It then moves the global adapter with the root of its records, or without balanced weights with their number.
-    Balanced weights are thus equal for all sites that take at least four steps.
+    It then moves the global adapter with the root of its records. So the weights are equal for all sites that take at
+    least four steps.
     """
     usual = 4 * manifest.training.batch_size * PARTS  # the records of a site that takes four steps in a round
-    size = sqrt(num_examples * usual) if manifest.aggregation.step_weights == "balanced" else num_examples
-    return round(size * sqrt(usual / max(usual, num_examples)))
+    return round(sqrt(num_examples * usual) * sqrt(usual / max(usual, num_examples)))
 
 
 def server_momentum(num_examples):
@@ -160,12 +178,14 @@ def merge(previous, earlier, updates, weights, beta):
     B, A = previous
     W = B @ A
     P = W.clone()
-    # Each rank index moves by the changes of the sites that train it. The paper would divide by their weights alone.
+    # Each rank index moves by the changes of the sites that train it. The paper divides by their weights alone, which
+    # passes on all the noise of a single owner. This divides by the geometric mean of theirs and everyone's.
     for index in range(len(A)):
         owners = [(update, weight) for update, weight in zip(updates, weights, strict=True) if len(update.A) > index]
+        divisor = sqrt(sum(weight for _, weight in owners) * sum(weights))
         for update, weight in owners:
             change = torch.outer(update.B[:, index], update.A[index]) - torch.outer(B[:, index], A[index])
-            P += weight / sum(weights) * change
+            P += weight / divisor * change
     U = functional.normalize(B, dim=0) if B.any() else updates[0].U
     for update, weight in zip(updates, weights, strict=True):
         P += weight / sum(weights) * U @ update.K @ A  # the rows of A have unit length, so V is A

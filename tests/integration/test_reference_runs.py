@@ -54,6 +54,7 @@ COMPRESSED = {"recipe-5-plain": 0.01, "recipe-5-secure": 1e-3}  # tolerances; 0.
 COMPRESSED |= {"recipe-5-skipping": 1e-3, "recipe-5-skipping-secure": 1e-3, "recipe-5-few-records": 1e-3}
 COMPRESSED |= {"recipe-5-step-weights-secure": 1e-3}
 COMPRESSED |= {"recipe-5-0.8.9-skipping": 1e-3, "recipe-5-0.8.9-skipping-secure": 1e-3}
+COMPRESSED |= {"recipe-5-0.10.0-skipping": 1e-3, "recipe-5-0.10.0-few-records-secure": 1e-3}
 RESULTS = ("HeadComputed", "AdapterPublished")
 UNMASKING = "open"  # the last step of a secure sum
 CONFIRMING = "confirm"  # the consistency round of a sum with shared noise
@@ -97,7 +98,7 @@ def test_a_stored_federation_goes_on_to_the_same_result(mode, release_at, tmp_pa
             compare_adapters(
                 tmp_path / "then" / stop, tmp_path / "today" / stop, num_stored, COMPRESSED.get(mode, 1e-3)
             )
-        assert [event["event"] for event in expected["journal"]].count("AdapterPublished") == 3
+        assert [event["event"] for event in expected["journal"]].count("AdapterPublished") == num_rounds_of(mode)
         assert found.keys() == expected.keys()
         for name, entries in expected.items():
             for number, (entry, other) in enumerate(zip(found[name], entries, strict=False)):
@@ -123,6 +124,11 @@ def test_a_secure_language_model_goes_on_without_sending_what_the_earlier_releas
         assert senders <= {"bob", LATE_SITE}, "one sends no moments, and the other had not trained yet"
     for site in RANKS.keys() - {"bob"}:  # which has a privacy budget
         assert (tmp_path / "head" / site / "state/basis-sketch.safetensors").exists(), "it was computed again"
+
+
+def num_rounds_of(mode):
+    """The loss falls in every round, so a run that may make more passes does."""
+    return 6 if mode == "recipe-5-0.10.0-skipping" else 3
 
 
 def seed_as_today(trainer):

@@ -8,18 +8,22 @@ import torch
 from language_pins import (
     CASES,
     FILE,
+    UNPINNED,
     distance_to_pin,
     products_of,
+    scale_of,
     setup_of,
     tiny_language_model,
     trained,
     with_recipe,
 )
-from recipe_pins import arithmetic
+from recipe_pins import MODELS, arithmetic, written_by_init
 
 from raflora.common.changes import upload
 from raflora.common.lora.codec import digest_of, encode
 from raflora.coordinator.aggregation import momentum
+from raflora.coordinator.config import CoordinatorConfig
+from raflora.worker.trainer import replay_step
 
 pytestmark = pytest.mark.torch
 
@@ -46,25 +50,45 @@ def _one_thread():
 def test_four_rounds_train_the_pinned_adapter(case):
     finished = trained(setup_of(case))
     assert distance_to_pin(case, products_of(finished.adapter)) < tolerance_of(case)
-    assert finished.state.training.skips_rounds == ("skipping" in case)
-    assert finished.state.training.has_few_records == ("few records" in case)
+    if "private" not in case:
+        assert finished.state.training.skips_rounds == ("skipping" in case)
+        assert finished.state.training.has_few_records == ("few records" in case)
     pinned = json.loads(FILE.read_text())[case]
     if arithmetic() == pinned["arithmetic"]:
         assert digest_of(encode(finished.adapter)) == pinned["digest"]
 
 
-@pytest.mark.parametrize("case", [case for case in CASES if "uncompressed" in case and "secure" not in case])
-def test_the_reference_federation_trains_the_pinned_adapter(case):
+def rules_in(settings):
+    """Return all settings that can change the adapter, with the defaults of those that are left out."""
+    sections = ("adapter", "rounds", "aggregation", "training", "evaluation")
+    given = {name: settings.get(name, {}) for name in sections}
+    given["adapter"] = {**given["adapter"], "target_modules": ["all-linear"]}
+    config = CoordinatorConfig.model_validate({"name": "pins", "model": settings["model"], **given})
+    return {name: getattr(config, name).model_dump(exclude=UNPINNED) for name in sections}
+
+
+@pytest.mark.parametrize("model", MODELS)
+@pytest.mark.parametrize("protection", ["muon", "secure-muon", "private"])
+def test_a_pin_has_what_init_writes_for_a_language_model(protection, model):
+    written = rules_in(written_by_init("causal-lm", protection, *MODELS[model]))
+    assert written in [rules_in(settings) for _, settings in CASES.values()], "add a case to tests/language_pins.py"
+
+
+def test_the_reference_federation_trains_the_adapter_of_what_init_writes():
+    case = [case for case in CASES if "uncompressed" in case][-1]
     setup = setup_of(case)
-    _, model, examples = tiny_language_model()
-    products = reference_federation.federate(model, examples.train, examples.collator, setup.manifest, setup.population)
+    work, model, examples = tiny_language_model(scale_of(case))
+    sites = [(site, work.conversations_of(site)) for site in setup.population]
+    products = reference_federation.federate(model, examples.train, examples.collator, setup.manifest, sites)
     assert distance_to_pin(case, products) < tolerance_of(case)
+    written = rules_in(written_by_init("causal-lm", "muon", *MODELS["small"]))
+    assert all(rules_in(CASES[case][1])[name] == written[name] for name in ("aggregation", "training"))
 
 
 @pytest.mark.search
-@pytest.mark.parametrize("changed", ["weight_step", "beta", "carried error"])
-def test_a_change_of_five_percent_leaves_the_pin_on_any_cpu(changed, monkeypatch):
-    case = "uncompressed" if changed == "beta" else "plain"
+@pytest.mark.parametrize("changed", ["weight_step", "beta", "carried error", "replay"])
+def test_a_small_change_leaves_the_pin_on_any_cpu(changed, monkeypatch):
+    case = {"beta": "uncompressed", "replay": "0.10.0, uncompressed"}.get(changed, "plain")
     setup = setup_of(case)
     server_momentum = momentum.server_momentum
     no_larger = upload._no_larger
@@ -72,6 +96,8 @@ def test_a_change_of_five_percent_leaves_the_pin_on_any_cpu(changed, monkeypatch
         setup = with_recipe(setup, f"weight_step={1.05 * setup.manifest.recipe.weight_step}")
     elif changed == "beta":
         monkeypatch.setattr(momentum, "server_momentum", lambda *given: 1.05 * server_momentum(*given))
+    elif changed == "replay":
+        monkeypatch.setattr(replay_step, "_WEIGHT", 1.2 * replay_step._WEIGHT)
     else:
         monkeypatch.setattr(upload, "_no_larger", lambda error, than: 1.05 * no_larger(error, than=than))
     assert distance_to_pin(case, products_of(trained(setup).adapter)) > tolerance_of(case)

@@ -1,10 +1,10 @@
-"""The state folder of a site that finished with 0.8.9 still gives its model, its scores and its export."""
+"""The state folder of a site that finished with an earlier release still gives its model, its scores and its export."""
 
 import json
 from pathlib import Path
 
 import pytest
-from finished_site import COMMANDS, unpack
+from finished_site import COMMANDS, VERSIONS, unpack
 from safetensors.numpy import load_file
 
 from raflora.cli.main import main
@@ -13,9 +13,9 @@ pytestmark = [pytest.mark.search, pytest.mark.torch]
 WEIGHTS = "adapter_model.safetensors"
 
 
-@pytest.fixture
-def run(tmp_path, monkeypatch, capsys):
-    unpack(tmp_path)
+@pytest.fixture(params=VERSIONS)
+def run(request, tmp_path, monkeypatch, capsys):
+    unpack(tmp_path, request.param)
     monkeypatch.chdir(tmp_path)
 
     def command(*arguments):
