@@ -340,6 +340,7 @@ MOVED = {
     "worker.trainer.dp_sgd": "worker.trainer.dp.dp_sgd",
     "worker.trainer.entities": "worker.trainer.tasks.entities.recognition",
     "worker.trainer.evaluation": "worker.trainer.measuring.evaluation",
+    "worker.trainer.tasks.entities.spans": "worker.data.records.spans",
     "worker.trainer.example_gradients": "worker.trainer.dp.per_sample_gradients",
     "worker.trainer.features": "worker.trainer.tasks.features",
     "worker.trainer.fitting": "worker.trainer.out_of_memory",
@@ -1017,7 +1018,7 @@ RENAMED = {
         "Prepares": "ExamplePreparer",
     },
     "worker.trainer.tasks.entities.recognition": {"NOT_LEARNT": "IGNORE_INDEX"},
-    "worker.trainer.tasks.entities.spans": {"is_cut_out": "splits_word"},
+    "worker.data.records.spans": {"is_cut_out": "splits_word"},
     "worker.data.images.class_folders": {"passed_over": "skipped_files", "pictures_of": "images_of"},
     "worker.data.images.levels": {"is_deep": "has_high_bit_depth"},
     "worker.data.images.reading": {

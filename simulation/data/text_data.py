@@ -25,10 +25,10 @@ from raflora.simulation.experiment import WITHOUT_CLASSES, ClientsSection, DataS
 from raflora.worker.data.loading import read_source
 from raflora.worker.data.records.conversations import response_in
 from raflora.worker.data.records.labels import LabelColumn, Labels
+from raflora.worker.data.records.spans import spans_in
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import ClassName, Row
-from raflora.worker.trainer.tasks.entities.spans import spans_in
 
 DIGITS = "digits"
 ENTITIES = "token-classification"

@@ -21,12 +21,12 @@ from raflora.coordinator.config import BaseModelConfig
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.loading import load_data
 from raflora.worker.data.records.labels import Labels
+from raflora.worker.data.records.spans import spans_in
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer import process
 from raflora.worker.trainer.dry_run import load_dry_run_setup, measure
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
 from raflora.worker.trainer.tasks.entities.recognition import EntityPreparation, TokenClassification, as_iob2
-from raflora.worker.trainer.tasks.entities.spans import spans_in
 from raflora.worker.trainer_protocol import DryRun, Evaluate, Evaluated, Load, ModelOrder, Train, Trained, to_line
 
 pytestmark = pytest.mark.torch

@@ -28,10 +28,10 @@ from raflora.worker.data.hold_out import Fingerprint, row_fingerprints, text_fin
 from raflora.worker.data.loading import Example, ExampleStore, PreparedExamples
 from raflora.worker.data.progress import with_progress
 from raflora.worker.data.records.labels import Labels
+from raflora.worker.data.records.spans import Span, spans_in, splits_word
 from raflora.worker.data.site.summary import TextLengths
 from raflora.worker.readers.rows import DataError, Row, parse_literal
 from raflora.worker.trainer.tasks.entities.characters import is_foreign, is_spelled_out, is_unspaced, words_in
-from raflora.worker.trainer.tasks.entities.spans import Span, spans_in, splits_word
 from raflora.worker.trainer.tasks.task import (
     Collator,
     ModelError,

@@ -14,8 +14,8 @@ from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal, unwrapped
 
 _KINDS = ("label", "labels", "entity", "entity_group", "type", "tag")  # annotation tools' keys for the entity type
-_BEGINS = ("start", "begin", "start_offset", "start_char")
-_ENDS = ("end", "end_offset", "end_char")
+BEGIN_KEYS = ("start", "begin", "start_offset", "start_char")
+END_KEYS = ("end", "end_offset", "end_char")
 _WORDS = "text"
 _OTHER_WORDS = ("word", "mention")  # these may hold a name for the entity that does not occur in the text
 # Units that tools count offsets in: characters, bytes, UTF-16 code units, line breaks as one or as two characters, and
@@ -77,7 +77,11 @@ def _span(where: str, span: Any, text: str) -> Span:
     words: Any = ""
     if isinstance(span, Mapping):
         span = span["value"] if isinstance(span.get("value"), Mapping) else span  # Label Studio's format
-        parts = [_first(span, _BEGINS), _first(span, _ENDS), unwrapped(next(filter(None, map(span.get, _KINDS)), None))]
+        parts = [
+            _first(span, BEGIN_KEYS),
+            _first(span, END_KEYS),
+            unwrapped(next(filter(None, map(span.get, _KINDS)), None)),
+        ]
         words = span.get(_WORDS) or next((w for w in map(span.get, _OTHER_WORDS) if w and _is_in(text, w)), "")
     else:
         parts = list(span) if isinstance(span, list | tuple) else []
