@@ -99,6 +99,7 @@ nav:
           - DP-SGD: how-to/dp-sgd.md
           - how-to/site-policy.md
           - Access control: how-to/access-control.md
+          - Replace names and numbers: how-to/deidentify.md
           - Evidence and leakage tests: how-to/data-protection.md
       - Operate:
           - Monitoring: how-to/monitoring.md

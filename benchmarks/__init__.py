@@ -18,6 +18,7 @@
     broken_site.py     the effect of update clipping on honest and faulty sites
     leakage.py         what the default leaks on the real sources
     token_recovery.py  which tokens can be read from a site's sketch, moments and update
+    identifiers.py     what `raflora deidentify` finds, and what it costs
     slow_sites.py      waiting for a slow site, dropping it, and a time limit
     short_rounds.py    planned rounds, compared with fixed ones
     data_sizes.py      recipes 4 and 5, compared with pooled training and two baselines

@@ -204,11 +204,17 @@ def messages_of(model: AdaptedModel, tokenizer: Any, names: Sequence[int], arm: 
     yield Message("the patch", _new_rows(start, _patched(start, checkpoint.adapter)), records)
 
 
+def texts_of(token: int, name: str) -> tuple[str, str]:
+    """Return the question and the answer of the record with this name."""
+    choose = random.Random(token).choice  # noqa: S311
+    words = {"name": name, "illness": choose(_ILLNESSES)}
+    question, reply = (text.format(**words) for text in choose(_RECORDS))
+    return question, reply
+
+
 def record_of(tokenizer: Any, name: int) -> Example:
     """Return a record with this name. Only its answer is trained."""
-    choose = random.Random(name).choice  # noqa: S311
-    words = {"name": tokenizer.decode([name]).strip(), "illness": choose(_ILLNESSES)}
-    question, reply = (text.format(**words) for text in choose(_RECORDS))
+    question, reply = texts_of(name, tokenizer.decode([name]).strip())
     prompt = tokenizer.encode(f"{question}\nAnswer:")
     answer = [*tokenizer.encode(reply), tokenizer.eos_token_id]
     return {"input_ids": prompt + answer, "labels": [-100] * len(prompt) + answer}

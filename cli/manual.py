@@ -26,6 +26,7 @@ _TOPICS = {
     "data-formats#dicom": "dicom",
     "data-formats#excel": "excel spreadsheet xlsx",
     "data-protection": "audit gdpr leakage membership-inference opt-out regurgitation verify",
+    "deidentify": "anonymization de-identification identifiers phi pii pseudonymization redaction",
     "devices": "cuda jetson mps rocm self-test wsl xpu",
     "differential-privacy": "dp epsilon privacy privacy-budget",
     "dp-sgd": "dpsgd",

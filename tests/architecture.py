@@ -68,7 +68,7 @@ ONLY_IN: Mapping[frozenset[str], tuple[str, ...]] = {
 }
 
 # The trainer process loads torch but not gRPC. The agent, and the files that both share, load no torch.
-TRAINER_SIDE = ("worker/trainer/", "worker/data/", "worker/prediction/")
+TRAINER_SIDE = ("worker/trainer/", "worker/data/", "worker/prediction/", "worker/deidentification/")
 AGENT_SIDE = "worker/agent/"
 # Folders whose files and subfolders import each other in one direction only.
 LAYERED = ("worker/", AGENT_SIDE, "worker/trainer/", "worker/data/")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_model
+from raflora.cli.joining.identifiers import identifier_lines
 from raflora.cli.joining.lines import Line, printable
 from raflora.cli.joining.max_length import choose_max_length, truncates_texts
 from raflora.cli.joining.shared_noise import shared_noise_lines
@@ -231,6 +232,7 @@ def record_lines(
         if not site.trainer.script:
             grouped = config.model_copy(update={found.key: found.value} if found else {})
             lines += _review_lines(replace(table, config=grouped), is_new=not has_sent_results(site.state_dir))
+            lines += [] if site.evaluator else map(plain, identifier_lines(replace(table, config=grouped), source))
         return found, lines
     return None, lines
 

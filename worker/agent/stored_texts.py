@@ -1,13 +1,17 @@
-"""The copies of a site's texts in its state folder, which must not outlast a person's opt-out."""
+"""The copies of a site's texts in its state folder and beside its data, which must not outlast a person's opt-out."""
 
+import json
 import shutil
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
 import structlog
 
 from raflora.common.errors import ConfigError
+from raflora.common.system.durable import write_durably
 from raflora.worker.config import DataConfig
+from raflora.worker.deidentification.private_folder import forget_opt_outs, private_folders_in, texts_in_folder
 from raflora.worker.readers.reading import file_of
 from raflora.worker.split_rule import PENDING_FOLDER, PREPARED_FOLDER
 from raflora.worker.trainer_protocol import REPLAY_FILE
@@ -15,24 +19,57 @@ from raflora.worker.trainer_protocol import REPLAY_FILE
 PAGE_FILE = "comparison.html"
 MEASUREMENTS_FILE = "leakage.json"  # deleted as soon as it is read
 EXPOSED_FILE = "exposed-records.json"  # quotes the passages that a leakage test has found
+_PRIVATE_FOLDERS_FILE = "private-folders.json"  # those of `raflora deidentify` beside any data that this site has had
 _COPIES = (PREPARED_FOLDER, PENDING_FOLDER, PAGE_FILE, MEASUREMENTS_FILE, EXPOSED_FILE, REPLAY_FILE)
 
 log = structlog.get_logger()
 
 
-def delete_texts(state_dir: Path) -> list[Path]:
+def delete_texts(state_dir: Path, data: DataConfig | None = None) -> list[Path]:
     """Delete all copies, and return those that existed. Raises ConfigError if one stays."""
-    return _deleted(_copies_in(state_dir))
+    return [*_deleted(_copies_in(state_dir)), *delete_originals(_private_folders(state_dir, data))]
+
+
+def delete_originals(folders: Iterable[Path]) -> list[Path]:
+    """Delete the texts in private folders of `raflora deidentify`, and return them. Raises ConfigError if one stays."""
+    return _deleted(file for folder in folders for file in texts_in_folder(folder))
 
 
 def delete_texts_before_opt_outs(state_dir: Path, data: DataConfig) -> None:
-    """Delete the copies that are older than the list of opt-outs. Raises ConfigError if one stays."""
+    """Delete the copies that are older than the list of opt-outs, and the listed persons' original identifiers.
+
+    Raises ConfigError if one stays.
+    """
+    folders = _private_folders(state_dir, data)
     listed = file_of(data.opt_out.expanduser()) if data.opt_out else None
     if listed is None or not listed.exists():  # loading the data reports a missing list
         return
     changed_at = listed.stat().st_ctime_ns  # a list that was copied into place can have an earlier mtime
     if deleted := _deleted(path for path in _copies_in(state_dir) if _written_at(path) < changed_at):
         log.info("the opt-outs have changed, so copies of the texts were deleted", names=[p.name for p in deleted])
+    for folder in folders:
+        try:
+            deleted = _deleted(forget_opt_outs(folder, data))
+        except OSError as error:
+            raise ConfigError(f"{folder}: the opt-outs cannot be removed from it: {error.strerror or error}") from None
+        if deleted:
+            log.info("files that may show a person who opted out were deleted", names=list(map(str, deleted)))
+
+
+def _private_folders(state_dir: Path, data: DataConfig | None) -> list[Path]:
+    """Return the folders beside the data and beside earlier data, and note them for a caller without settings."""
+    path = state_dir / _PRIVATE_FOLDERS_FILE
+    noted = set[Path]()
+    with suppress(FileNotFoundError):
+        try:
+            noted = set(map(Path, json.loads(path.read_bytes())))
+        except (ValueError, TypeError):
+            raise ConfigError(f"{path} is damaged; delete it, and the .private folders of earlier data") from None
+    sources = filter(None, (data.train, data.test)) if data else ()
+    folders = noted.union(*map(private_folders_in, sources))
+    if folders != noted:
+        write_durably(path, json.dumps(sorted(map(str, folders))).encode(), 0o600)
+    return sorted(folders)
 
 
 def _copies_in(state_dir: Path) -> list[Path]:

@@ -53,6 +53,7 @@ from raflora.worker.data.references import References, references_of
 from raflora.worker.data.site.independence import check_independent
 from raflora.worker.data.site.opt_outs import without_opt_outs
 from raflora.worker.data.site.privacy_units import Units, split_independently, units_of
+from raflora.worker.data.site.replaced_data import warn_replaced_after_training
 from raflora.worker.data.site.shared_answers import warn_shared_answers
 from raflora.worker.data.site.splitting import SiteHistory, SiteSplit, split_records
 from raflora.worker.data.site.summary import Split, TextLengths, summary_of
@@ -313,6 +314,7 @@ def load_data(
     _check_splits(*sources)
     split = split_records(train, test, history, split_as_before, has_budget=is_independent)
     data = _prepared(split, nothing, preparation, has_budget=is_independent)
+    data = replace(data, notes=data.notes + warn_replaced_after_training(split, history, sources[0]))
     if is_independent and data.preprocessing and data.preprocessing.image_range and config.image_range is None:
         raise DataError(
             "data.image_range: with a range that is measured, one image changes all others, which no noise covers; set "

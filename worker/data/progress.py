@@ -14,8 +14,11 @@ _LONGEST_SECONDS = 30.0
 progress_log = logging.getLogger(__name__)  # it has its own level, because joining shows no other log lines
 
 
-def with_progress(records: Iterable[Item], doing: str, now: Callable[[], float] = time.monotonic) -> Iterator[Item]:
+def with_progress(
+    records: Iterable[Item], doing: str, now: Callable[[], float] = time.monotonic, *, total: int | None = None
+) -> Iterator[Item]:
     """Yield the records, and log at growing intervals how many are done."""
+    total = len(records) if isinstance(records, Sized) else total
     began_at = now()
     due_seconds = _FIRST_SECONDS
     for done, record in enumerate(records, start=1):
@@ -23,8 +26,8 @@ def with_progress(records: Iterable[Item], doing: str, now: Callable[[], float] 
         if (seconds := now() - began_at) < due_seconds:
             continue
         due_seconds = seconds + min(seconds, _LONGEST_SECONDS)
-        if isinstance(records, Sized):
-            left = approximate_duration(seconds / done * (len(records) - done))
-            progress_log.info(f"{doing}: {done:,} of {len(records):,} records, {left} left")
+        if total is not None:
+            left = approximate_duration(seconds / done * (total - done))
+            progress_log.info(f"{doing}: {done:,} of {total:,} records, {left} left")
         else:
             progress_log.info(f"{doing}: {done:,} records")

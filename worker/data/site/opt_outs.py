@@ -71,6 +71,13 @@ def without_opt_outs(
     return kept, tested, counted
 
 
+def listed_among(written: Sequence[str | None], config: DataConfig) -> set[str]:
+    """Return those of these IDs that `config.opt_out` lists in any spelling. Raises DataError."""
+    file = _file_of(written, config, tells_apart=False)
+    gone = {person for entry in _read_list(config, [file]) for person in file.persons_named(entry)}
+    return {name for name in written if name and padded_id(name) in gone}
+
+
 def _check_ids(rows: Sequence[Row], written: Sequence[str | None]) -> None:
     for row, name in zip(rows, written, strict=True):
         if name and has_lost_digits(name):

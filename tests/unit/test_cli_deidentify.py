@@ -1,0 +1,292 @@
+"""`raflora deidentify` from file to file, its private folder, and the warning before training."""
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from tokenizers import Tokenizer, models, pre_tokenizers
+from transformers import BertConfig, BertForTokenClassification, PreTrainedTokenizerFast
+
+from raflora.cli.joining.preview import record_lines
+from raflora.cli.main import main
+from raflora.common.system.environment import current_environment
+from raflora.worker.agent.stored_texts import delete_texts, delete_texts_before_opt_outs
+from raflora.worker.config import DataConfig, WorkerConfig
+from raflora.worker.data.loading import PreparedExamples, load_data
+from raflora.worker.data.site.splitting import SiteHistory
+from raflora.worker.data.site.used_records import UsedRecords
+from raflora.worker.deidentification import run
+from raflora.worker.deidentification.classifier import TokenClassifier
+from raflora.worker.deidentification.input_records import open_input
+from raflora.worker.deidentification.private_folder import read_originals
+from raflora.worker.split_rule import Use
+
+pytestmark = pytest.mark.torch
+PRIVATE = Path("clean.jsonl.private")
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("raflora-deidentify.secret").write_text("ab" * 32)
+
+
+@pytest.fixture(scope="module")
+def classifier(tmp_path_factory):
+    """A BERT of 32 positions whose weights mark the word zork as a patient."""
+    folder = tmp_path_factory.mktemp("classifier")
+    words = Tokenizer(models.WordLevel({"[PAD]": 0, "[UNK]": 1, "Zork": 2}, unk_token="[UNK]"))  # noqa: S106
+    words.pre_tokenizer = pre_tokenizers.Whitespace()
+    PreTrainedTokenizerFast(tokenizer_object=words, pad_token="[PAD]").save_pretrained(folder)  # noqa: S106
+    sizes = {"vocab_size": 3, "hidden_size": 2, "num_hidden_layers": 0, "num_attention_heads": 1}
+    labels = dict(enumerate(["O", "B-PATIENT", "B-HOSP"]))
+    model = BertForTokenClassification(BertConfig(**sizes, max_position_embeddings=32, id2label=labels))
+    model.bert.embeddings.word_embeddings.weight.data = torch.tensor([[9.0, 0], [9, 0], [0, 9]])
+    model.classifier.weight.data = torch.tensor([[9.0, 0], [0, 9], [0, 0]])
+    model.save_pretrained(folder)
+    return folder
+
+
+def chat(question, answer, **more):
+    return {"messages": [{"role": "user", "content": question}, {"role": "assistant", "content": answer}], **more}
+
+
+def write(records, name="in.jsonl"):
+    Path(name).write_text("".join(json.dumps(record) + "\n" for record in records))
+    return name
+
+
+def read(name="clean.jsonl"):
+    return [json.loads(line) for line in Path(name).read_text().splitlines()]
+
+
+def deidentify(source, *flags, out="clean.jsonl"):
+    none = () if "--classifier" in flags else ("--classifier", "none")
+    return main(["deidentify", source, "--out", out, *none, *map(str, flags)])
+
+
+def patients():
+    return [chat(f"Is Mr. Quill{'aeiou'[n]} in?", f"Call 555-014{n}.", patient_id=f"P{n}") for n in range(4)]
+
+
+def test_a_run_replaces_counts_and_is_the_same_again(capsys):
+    harmless = chat("When are you open?", "From 7:30 to 16:00.")
+    source = write([chat("Who is Mr. Quill?", "His number is 555-0142."), harmless])
+    assert deidentify(source, "--format", "json") == 0
+    report = json.loads(capsys.readouterr().out)
+    first = Path("clean.jsonl").read_text()
+    assert (report["records"], report["changed_records"]) == (2, 1)
+    assert {kind: count for kind, count in report["replaced"].items() if count} == {"name": 1, "phone": 1}
+    assert "No classifier was used" in report["notes"][0]
+    assert read()[1] == harmless
+    name, phone = next(read_originals(PRIVATE)).identifiers
+    assert (name.original, phone.original, phone.place) == ("Quill", "555-0142", ("messages", 1, "content"))
+    assert read()[0] == chat(f"Who is Mr. {name.replacement}?", f"His number is {phone.replacement}.")
+    assert {path.stat().st_mode & 0o077 for path in (PRIVATE, PRIVATE / "originals", PRIVATE / "review.html")} == {0}
+    assert deidentify(source) == 0
+    assert Path("clean.jsonl").read_text() == first
+    Path("raflora-deidentify.secret").unlink()
+    assert deidentify(source) == 0
+    assert Path("clean.jsonl").read_text() != first
+
+
+def test_a_person_has_one_name_in_all_records_and_files_and_depends_on_nobody_else():
+    own = [chat("Is Mr. Quill in?", "No.", patient_id="P7"), chat("And quill?", "Yes.", patient_id="p007")]
+    deidentify(write([*own, chat("Is Mr. Quill in?", "No.", patient_id="P8"), *patients()]))
+    deidentify(write(own, "test.jsonl"), out="clean-test.jsonl")
+    first, second, other = (record["messages"][0]["content"].split()[-2:] for record in read()[:3])
+    assert second[1] == f"{first[0].lower()}?" != "quill?"
+    assert other != first
+    assert read("clean-test.jsonl") == read()[:2]
+    assert [record["patient_id"] for record in read()[:2]] == ["P7", "p007"]
+
+
+def test_records_with_one_question_keep_one_question_and_look_alikes_are_counted(capsys):
+    same = [chat("Who is Mr. Quill?", "A baker."), chat("Who is Mr. Quill?", "He bakes.")]
+    instructed = [chat("Write a note.", f"Mr. Quill has {illness}.") for illness in ("gout", "lupus")]
+    deidentify(write([*same, *instructed, chat("Who is Mr. Thorn?", "A baker.")]))
+    turns = [[turn["content"] for turn in record["messages"]] for record in read()]
+    assert turns[0][0] == turns[1][0] != "Who is Mr. Quill?"
+    assert turns[2][1].split()[1] != turns[3][1].split()[1]
+    assert "2 records differ from another only in their identifiers (first: line 1)" in capsys.readouterr().out
+
+
+def test_a_spreadsheets_columns_and_lists_name_identifiers_and_its_labels_stay():
+    lines = ["Text;Betreuer;label;split", "Zork bei Ülf Brumm, Tel. 030 555010;Zork;44054006;test"]
+    Path("in.csv").write_bytes("\r\n".join(lines).encode("utf-16"))
+    Path("names.csv").write_text("first_name,last_name\nÜlf,Brumm\n", encoding="utf-8-sig")
+    Path("keep.txt").write_text("030/555010\r\n")
+    assert deidentify("in.csv", "--columns", "betreuer", "--list", "names.csv", "--keep", "keep.txt") == 0
+    (record,) = read()
+    carer, _, first, last, *rest = record["text"].split()
+    assert {carer, first, last}.isdisjoint({"Zork", "Ülf", "Brumm,"})
+    assert (rest, *list(record.values())[1:]) == (["Tel.", "030", "555010"], carer, "44054006", "test")
+
+
+def test_a_folder_of_unlike_parts_becomes_one_file_of_chats_and_documents_lose_their_names():
+    Path("parts").mkdir()
+    write([chat("Hi", "Hello")], "parts/a.jsonl")
+    write([{"instruction": "Greet", "input": "him", "output": "Hey"}], "parts/b.jsonl")
+    assert deidentify("parts") == 0
+    assert read() == [chat("Hi", "Hello"), chat("Greet\n\nhim", "Hey")]
+    Path("letters").mkdir()
+    Path("letters/Quill.txt").write_text("Dear Mr. Quill,\nget well.")
+    assert deidentify("letters") == 0
+    assert read()[0]["text"].endswith(",\nget well.")
+    assert "Quill" not in Path("clean.jsonl").read_text()
+
+
+def test_the_page_marks_examples_and_keeps_their_text_as_text():
+    deidentify(write([chat("<script>alert(1)</script> Mr. Quill", "{{ 7 * 7 }}")]))
+    page = (PRIVATE / "review.html").read_text()
+    assert "<script" not in page
+    assert "{{ 7 * 7 }}" in page
+    assert f"Quill</del><ins>{next(read_originals(PRIVATE)).identifiers[0].replacement}</ins>" in page
+    assert "anonymous" not in page
+
+
+@pytest.mark.search
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["in.jsonl", "--out", "in.jsonl"], "would be a part of the input"),
+        (["in.jsonl", "--out", "mine.jsonl"], "is not as this command wrote it"),
+        (["in.jsonl", "--out", "clean.csv"], "ends in .jsonl"),
+        (["missing.jsonl", "--out", "clean.jsonl"], "cannot be read"),
+        (["broken.jsonl", "--out", "clean.jsonl"], "line 1002: not JSON"),
+        (["mine.jsonl", "--out", "clean.jsonl"], "names a recording"),
+        (["in.jsonl", "--out", "clean.jsonl", "--columns", "carer"], "there is no column 'carer'"),
+        (["in.jsonl", "--out", "clean.jsonl", "--list", "missing.txt"], "cannot be read"),
+        (["in.jsonl", "--out", "clean.jsonl", "--locale", "de-DE"], "de_DE"),
+        (["in.jsonl", "--out", "clean.jsonl", "--secret", "in.jsonl"], "is no secret"),
+        (["in.jsonl", "--out", "clean.jsonl", "--classifier", "."], "not a usable token classifier"),
+        (["in.jsonl", "--out", "clean.jsonl", "--classifier", "no/model", "--offline"], "--classifier none"),
+    ],
+)
+def test_bad_input_is_named_and_changes_nothing(arguments, message, capsys):
+    write(patients())
+    write([{"audio": "call.wav", "text": "Hi"}], "mine.jsonl")
+    Path("broken.jsonl").write_text('{"text": "a"}\n' * 1001 + "{oops}\n")
+    before = {path: path.read_bytes() for path in Path().iterdir()}
+    assert main(["deidentify", *arguments, *([] if "--classifier" in arguments else ["--classifier", "none"])]) == 2
+    assert message in capsys.readouterr().err
+    assert {path: path.read_bytes() for path in Path().iterdir()} == before
+
+
+@pytest.mark.search
+def test_a_classifier_in_a_folder_searches_a_long_text_to_its_end(classifier, capsys):
+    text = "so it goes " * 200
+    assert deidentify(write([{"text": f"{text}Zork"}, {"text": " "}]), "--classifier", classifier, "--offline") == 0
+    assert read()[0]["text"].removeprefix(text) not in ("Zork", "")
+    assert "labels HOSP is not replaced" in capsys.readouterr().out
+
+
+@pytest.mark.search
+def test_an_interrupted_run_leaves_no_result_and_goes_on_where_it_stopped(classifier):
+    class Counting(TokenClassifier):
+        num_texts = 0
+
+        def predict(self, texts):
+            self.num_texts += len(texts)
+            return super().predict(texts)
+
+    def interrupted(rows, doing, _total):
+        for number, row in enumerate(rows):
+            if (doing, number) == ("searching", 3):
+                raise KeyboardInterrupt
+            yield row
+
+    source = write([{"text": f"Zork {letter * 30_000}"} for letter in "abcd"])
+    job = run.Job(open_input(DataConfig(train=source), (), offline=True), Path("clean.jsonl"), Path("new.secret"))
+    counting = Counting("tiny", classifier, torch.device("cpu"))
+    with pytest.raises(KeyboardInterrupt):
+        run.deidentify(job, run.check(job), [counting], interrupted)
+    assert (counting.num_texts, job.out.exists()) == (2, False)
+    run.deidentify(job, run.check(job), [counting])
+    assert counting.num_texts == 4
+    assert b"Zork" not in job.out.read_bytes() + (PRIVATE / "predictions").read_bytes()
+
+
+def test_an_opt_out_removes_that_persons_originals_and_delete_texts_all_others(capsys):
+    deidentify(write(patients()))
+    Path("site").mkdir()
+    Path("opt-outs.txt").write_text("p-01\n")
+    data = DataConfig(train="clean.jsonl", group_column="patient_id", opt_out=Path("opt-outs.txt"))
+    for _ in range(2):
+        delete_texts_before_opt_outs(Path("site"), data)
+        assert [len(record.identifiers) for record in read_originals(PRIVATE)] == [2, 0, 2, 2]
+        assert not (PRIVATE / "review.html").exists()
+    assert delete_texts(Path("site")) == [PRIVATE.absolute() / "originals"]
+    deidentify("in.jsonl")
+    assert main(["delete-texts", "clean.jsonl"]) == 0
+    assert capsys.readouterr().out.count("Deleted") == 2
+    assert not any(b"Quill" in file.read_bytes() for file in PRIVATE.iterdir())
+
+
+def test_originals_whose_persons_are_unknown_do_not_outlast_an_opt_out():
+    deidentify(write(patients()), "--set", "data.group_by=none")
+    Path("opt-outs.txt").write_text("P1\n")
+    data = DataConfig(train="clean.jsonl", group_column="patient_id", opt_out=Path("opt-outs.txt"))
+    delete_texts_before_opt_outs(Path(), data)
+    assert list(PRIVATE.iterdir()) == []
+
+
+def warnings_for(name, task="causal-lm", labels=()):
+    site = WorkerConfig.model_validate({"data": {"train": name}, "model": {"path": "?"}, "state_dir": "."})
+    return [line for line in record_lines(site, task, labels, may_group=True)[1] if "identifiers" in line]
+
+
+def test_joining_warns_of_identifiers_unless_the_command_wrote_exactly_this_file():
+    (warning,) = warnings_for(write([*patients(), chat("Hi", "Hello", patient_id="48213777")]))
+    assert warning.startswith("! 4 of 5 records seem to hold identifiers (names: 4, phone numbers: 4; first: in.jsonl")
+    assert warning.endswith("raflora deidentify in.jsonl --out clean.jsonl")
+    deidentify("in.jsonl")
+    assert warnings_for(shutil.copy("clean.jsonl", "copy.jsonl")) == []
+    Path("copy.jsonl").write_text(json.dumps(patients()[0]) + "\n" + Path("clean.jsonl").read_text())
+    assert len(warnings_for("copy.jsonl")) == 1
+
+
+def test_joining_does_not_warn_for_a_model_that_writes_no_text():
+    source = write([{"text": "Call 555-0142", "label": label} for label in ("no", "yes")])
+    assert warnings_for(source, "sequence-classification", ("no", "yes")) == []
+
+
+def test_a_site_that_has_trained_on_the_originals_is_told_when_it_switches_files():
+    class Unprepared:
+        def examples(self, rows, **_):
+            return PreparedExamples([{}] * len(rows), len(rows))
+
+    def load(name):
+        return load_data(DataConfig(train=name), Unprepared(), seed=0, offline=True, task="causal-lm", history=history)
+
+    history = SiteHistory(state_dir=Path())
+    deidentify(write([chat(f"Is Mr. Quill in room {n}?", f"Yes, in {n}.") for n in range(40)]))
+    assert load("clean.jsonl").notes == ()
+    UsedRecords(history.rule, Path()).add(load("in.jsonl").split.train, Use.TRAINED, 1)
+    assert load("in.jsonl").notes == ()
+    (note,) = load("clean.jsonl").notes
+    assert "may now hold trained records" in note
+
+
+@pytest.mark.nightly
+def test_memory_does_not_grow_with_the_records():
+    def peak_kib(count):
+        write(chat(f"Is Mr. Quill in room {n}?", f"Call 555-{n:06}.", patient_id=n // 2) for n in range(count))
+        call = "main('deidentify in.jsonl --out clean.jsonl --classifier none'.split())"
+        code = f"from raflora.cli.main import main; assert not {call}; print(open('/proc/self/status').read())"
+        status = subprocess.check_output([sys.executable, "-c", code], text=True, env=current_environment())
+        return int(status.partition("VmHWM:")[2].split()[0])
+
+    assert peak_kib(100_000) < 1.1 * peak_kib(10_000)
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(1800)
+def test_the_default_classifier_finds_a_name_that_no_pattern_does():
+    source = write([chat("Who is Caspar Windlow?", "Caspar Windlow has hepatitis C.")])
+    assert main(["deidentify", source, "--out", "clean.jsonl"]) == 0
+    assert [each.original for each in next(read_originals(PRIVATE)).identifiers] == ["Caspar Windlow"] * 2

@@ -1,0 +1,129 @@
+"""A token classifier that reads texts of any length, in overlapping windows."""
+
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers import AutoConfig, AutoModelForTokenClassification, AutoTokenizer
+
+from raflora.common.errors import ConfigError
+from raflora.worker.deidentification.labels import Prediction, entity_of, kind_of_label
+
+_WINDOW_TOKENS = 512
+_BATCH_TOKENS = 4096
+_LOWEST_SCORE = 0.01  # of the tokens that are returned
+_PRIVACY_FILTER = "openai_privacy_filter"
+
+
+class TokenClassifier:
+    """A transformers model in a folder. Its weights are loaded when the first text needs them."""
+
+    def __init__(self, name: str, folder: Path, device: torch.device) -> None:
+        """Read the labels and the tokenizer. Raises ConfigError if the model cannot mark identifiers."""
+        self.name = name
+        self._folder = folder
+        self._device = device
+        try:
+            self._config = AutoConfig.from_pretrained(folder)
+            self._tokenizer: Any = AutoTokenizer.from_pretrained(folder)
+        except (OSError, ValueError) as error:
+            raise self._unusable(str(error).partition("\n")[0]) from None
+        if not any(each.endswith("ForTokenClassification") for each in self._config.architectures or ()):
+            raise self._unusable(f"it is a {', '.join(self._config.architectures or ['model of unknown class'])}")
+        if not self._tokenizer.is_fast or not any(folder.glob("*.safetensors")):
+            raise self._unusable("it needs a tokenizer.json and weights in safetensors")
+        self._entities = [entity_of(self._config.id2label[index]) for index in range(self._config.num_labels)]
+        self._replaced = [index for index, entity in enumerate(self._entities) if kind_of_label(entity)]
+        if "" not in self._entities or not self._replaced:
+            labels = ", ".join(self._config.id2label.values())
+            raise self._unusable(f"its labels are {labels:.200}, but O and a label of an identifier are needed")
+
+    @property
+    def ignored_labels(self) -> list[str]:
+        """The entities that are not replaced, such as organizations."""
+        return sorted({entity for entity in self._entities if entity and not kind_of_label(entity)})
+
+    @cached_property
+    def stamp(self) -> str:
+        """A text that changes whenever the predictions may."""
+        files = sorted(file for file in self._folder.iterdir() if file.is_file())
+        stamps = [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in files]
+        return ascii([stamps, self._replaced, _WINDOW_TOKENS])
+
+    def predict(self, texts: Sequence[str]) -> list[list[Prediction]]:
+        """Return each text's marked tokens. A token in two windows has a prediction from each. Raises ConfigError."""
+        # RoBERTa reserves two positions.
+        longest = min(_WINDOW_TOKENS, getattr(self._config, "max_position_embeddings", _WINDOW_TOKENS + 2) - 2)
+        windows = self._tokenizer(
+            list(texts),
+            truncation=True,
+            max_length=longest,
+            stride=longest // 8,
+            return_overflowing_tokens=True,
+            return_offsets_mapping=True,
+            split_special_tokens=True,
+        )
+        found: list[list[Prediction]] = [[] for _ in texts]
+        for batch in _batches([len(ids) for ids in windows["input_ids"]]):
+            scores, best = self._scores([windows["input_ids"][index] for index in batch])
+            for row, index in enumerate(batch):
+                found[windows["overflow_to_sample_mapping"][index]] += [
+                    Prediction(start, end, self._entities[self._replaced[label]], round(score, 3))
+                    for (start, end), score, label in zip(
+                        windows["offset_mapping"][index], scores[row], best[row], strict=False
+                    )
+                    if start < end and score >= _LOWEST_SCORE
+                ]
+        return found
+
+    def _scores(self, windows: list[list[int]]) -> tuple[list[list[float]], list[list[int]]]:
+        width = max(map(len, windows))
+        padding = self._tokenizer.pad_token_id or 0
+        ids = torch.tensor([each + [padding] * (width - len(each)) for each in windows], device=self._device)
+        mask = torch.tensor([[1] * len(each) + [0] * (width - len(each)) for each in windows], device=self._device)
+        try:
+            model = self._model
+            with torch.inference_mode():
+                shares = model(input_ids=ids, attention_mask=mask).logits.softmax(-1)[..., self._replaced]
+        except torch.OutOfMemoryError:
+            raise ConfigError(f"--classifier {self.name}: does not fit on {self._device}; add --device cpu") from None
+        if not shares.isfinite().all():
+            raise self._unusable("its outputs are not finite")
+        return shares.sum(-1).tolist(), shares.argmax(-1).tolist()
+
+    @cached_property
+    def _model(self) -> Any:
+        """The model in float32, since 16 bits would let the other texts of a batch change a prediction."""
+        # The privacy filter's plain implementation converts each expert as it is used, which halves the memory.
+        keeps_experts = self._config.model_type == _PRIVACY_FILTER
+        options = {"dtype": "auto", "experts_implementation": "eager"} if keeps_experts else {"dtype": torch.float32}
+        loader: Any = AutoModelForTokenClassification
+        try:
+            model, loaded = loader.from_pretrained(
+                self._folder, use_safetensors=True, output_loading_info=True, **options
+            )
+        except Exception as error:  # transformers and safetensors raise many types for a damaged file
+            raise self._unusable(str(error).partition("\n")[0]) from error
+        if missing := sorted(loaded["missing_keys"]):
+            raise self._unusable(f"its weights lack {missing[0]}")
+        for name, parameter in model.named_parameters():
+            if ".experts." not in name:
+                parameter.data = parameter.data.float()
+        return model.to(self._device).eval()
+
+    def _unusable(self, why: str) -> ConfigError:
+        return ConfigError(f"--classifier {self.name}: not a usable token classifier: {why}")
+
+
+def _batches(lengths: Sequence[int]) -> Iterator[list[int]]:
+    """Yield the indices of the windows that are not empty, in batches of similar lengths."""
+    batch: list[int] = []
+    for index in sorted((index for index, length in enumerate(lengths) if length), key=lengths.__getitem__):
+        if (len(batch) + 1) * lengths[index] > _BATCH_TOKENS:
+            yield batch
+            batch = []
+        batch.append(index)
+    if batch:
+        yield batch

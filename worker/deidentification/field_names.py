@@ -1,0 +1,30 @@
+"""The columns and keys whose names say that they hold an identifier, such as `phone` or `date_of_birth`."""
+
+import re
+from functools import lru_cache
+
+from raflora.worker.deidentification.findings import Kind
+from raflora.worker.readers.person_ids import bare_name
+
+_WHOSE = (
+    "(patient(en)?|pat|customer|client|kunden|member|caller|contact|user|person|employee|doctor|recipient|sender)s?"
+)
+_NAMES = {
+    Kind.NAME: f"({_WHOSE}|first|last|full|given|family|middle|maiden|sur|vor|nach|geburts)+name|prénom|apellidos?",
+    Kind.EMAIL: f"({_WHOSE})?e?mail(address|adresse)?",
+    Kind.PHONE: f"({_WHOSE}|home|work|cell|mobile)?((tele)?phone|telefon|tel|fax|handy)"
+    "(number|nummer|no|nr)?|mobilenumber",
+    Kind.ADDRESS: f"({_WHOSE}|home|street|billing|shipping|postal)?(address|adresse)|street|strasse|straße|anschrift|"
+    "zip(code)?|post(al)?code|plz",
+    Kind.DATE: f"({_WHOSE})?(dob|dateofbirth|birthdate|birthday|geburtsdatum)",
+    Kind.NUMBER: "mrn|ssn|iban|(patient(en)?|customer|kunden|member|account|(credit)?card|(medical)?record|insurance|"
+    "policy|nhs|passport|socialsecurity|versicherten|fall)(id|number|nummer|no|nr)",
+    Kind.LOGIN: "username|password|passwort|benutzername",
+}
+
+
+@lru_cache(1024)
+def kind_of_field(name: str) -> Kind | None:
+    """Return the kind that a column's or a key's name announces. A bare `name` may be a drug's, and announces none."""
+    bare = bare_name(name)
+    return next((kind for kind, pattern in reversed(_NAMES.items()) if re.fullmatch(pattern, bare)), None)

@@ -1,0 +1,89 @@
+"""Findings from a classifier's marked tokens: whole words, without what is evidently no identifier. All is pure."""
+
+import re
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from raflora.worker.deidentification.field_names import kind_of_field
+from raflora.worker.deidentification.findings import Detector, Finding, Kind, folded
+from raflora.worker.deidentification.labels import Prediction, kind_of_label
+from raflora.worker.deidentification.lexicon import Lexicon
+from raflora.worker.deidentification.names import is_eponym_or_drug, name_parts
+from raflora.worker.deidentification.numbers import is_quantity
+from raflora.worker.deidentification.phrases import Words
+
+_LIKELY = 0.5  # the score from which a word in lower case counts
+_SURE = 0.9  # and a common word, or a small number
+_SHORTEST = 4  # characters of a number that is not small
+_JOINED = re.compile(r"[\w@]|[-._][\w]")  # follows a word that is only a part of a code or an address
+
+
+def predicted_findings(
+    words: Words, predictions: Sequence[Prediction], threshold: float, lexicon: Lexicon
+) -> Iterator[Finding]:
+    """Yield the runs of words that have a token with at least this score."""
+    text = words.text
+    marks = _marks(words, [each for each in predictions if each.score >= threshold])
+    marks = {index: mark for index, mark in marks.items() if not _is_bystander(words, index, mark, lexicon)}
+    runs: list[tuple[Finding, float]] = []
+    for index, mark in sorted(marks.items()):
+        start, end = words.found[index].span()
+        kind = kind_of_label(mark.label) or Kind.NAME
+        gap = text[runs[-1][0].end : start] if index - 1 in marks else "\n"
+        is_near = len(gap) <= 2 and "\n" not in gap and not (kind is Kind.NAME and "," in gap)
+        if not gap or (is_near and runs[-1][0].kind is kind):
+            runs[-1] = replace(runs[-1][0], end=end), max(runs[-1][1], mark.score)
+        else:
+            runs.append((Finding(start, end, kind, Detector.CLASSIFIER), mark.score))
+    for finding, score in runs:
+        yield from _plausible(text, finding, score, lexicon)
+
+
+def _marks(words: Words, predictions: Sequence[Prediction]) -> dict[int, Prediction]:
+    """Return the best prediction of each word that has one."""
+    starts = [word.start() for word in words.found] if predictions else []
+    marks = {}
+    for prediction in sorted(predictions, key=lambda each: each.score):
+        for index in range(max(0, bisect_right(starts, prediction.start) - 1), bisect_left(starts, prediction.end)):
+            if words.found[index].end() > prediction.start:
+                marks[index] = prediction
+    return marks
+
+
+def _is_bystander(words: Words, index: int, mark: Prediction, lexicon: Lexicon) -> bool:
+    """Return whether a word only stands beside an identifier, as "MRN" and "is" do."""
+    word = words.found[index]
+    key = words.keys[index]
+    before = words.text[max(0, word.start() - 2) : word.start()]
+    if key.isdecimal() or _JOINED.match(words.text, word.end()) or _JOINED.match(before[::-1]):
+        return False
+    if key == "id" or (kind_of_field(key) and key != "street"):
+        return True
+    is_named = kind_of_label(mark.label) in (Kind.NAME, Kind.ADDRESS, Kind.DATE)
+    if key in lexicon.common and not lexicon.is_name(key) and len(key) > 1:
+        return not is_named or (word[0].islower() and mark.score < _SURE)
+    return word[0].islower() and mark.score < _LIKELY and not lexicon.is_name(key)
+
+
+def _plausible(text: str, finding: Finding, score: float, lexicon: Lexicon) -> Iterator[Finding]:
+    value = text[finding.start : finding.end]
+    if re.search(r"\d", value):
+        is_small = len(value) < _SHORTEST and finding.kind is not Kind.DATE and score < _SURE
+        number = re.fullmatch(r"([\d.,]+) ?[^\W\d]*", value)
+        if not is_small and not is_quantity(text, finding.start, finding.start + len(number[1] if number else value)):
+            is_code = finding.kind is Kind.NAME and " " not in value
+            yield replace(finding, kind=Kind.LOGIN if value[0].isalpha() else Kind.NUMBER) if is_code else finding
+        return
+    keys = list(map(folded, name_parts(value)))
+    is_common = all(key in lexicon.common or len(key) == 1 for key in keys) and (value.isascii() or len(keys) == 1)
+    is_named = finding.kind in (Kind.NAME, Kind.LOGIN) and (
+        score >= _SURE or (any(map(lexicon.is_name, keys)) and score >= _LIKELY)
+    )
+    is_known = any(map(lexicon.is_name, keys))
+    if (
+        keys
+        and (is_named or not is_common)
+        and not is_eponym_or_drug(text, finding.start, finding.end, by_ending=not is_known)
+    ):
+        yield finding

@@ -1,0 +1,136 @@
+"""One record's way from its cells to its replaced cells. All of it is pure.
+
+A replacement depends on the secret and on the record's scope: its person, or else its own content.
+"""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from raflora.worker.data.columns.checks import Table
+from raflora.worker.data.groups import written_groups_of
+from raflora.worker.data.hold_out import text_fingerprint
+from raflora.worker.data.site.record_keys import KeyedRow, keyed_rows
+from raflora.worker.deidentification.columns import Columns
+from raflora.worker.deidentification.detection import Search, find_identifiers, kind_by_form
+from raflora.worker.deidentification.document import Document, document_of, plain_text
+from raflora.worker.deidentification.field_names import kind_of_field
+from raflora.worker.deidentification.findings import Detector, Edit, Finding, Kind, edited
+from raflora.worker.deidentification.labels import Prediction
+from raflora.worker.deidentification.offsets import moved_labels, span_columns
+from raflora.worker.deidentification.record_texts import Text, texts_in, with_texts
+from raflora.worker.deidentification.surrogates import Surrogates
+from raflora.worker.readers.person_ids import canonical_id, names_persons
+from raflora.worker.readers.rows import Row, is_null
+
+Value = tuple[str, Kind]
+_LONGEST_FIELD = 200  # characters; a longer text under a key such as `address` is searched like any other
+_NO_INPUT = (b"", text_fingerprint(""))
+_SIGNS = {Kind.NAME: r"^\S+( \S+){0,4}$", Kind.EMAIL: r"^\S+@\S+$", Kind.LOGIN: r"^\S+$"}  # any other has a digit
+
+
+@dataclass(frozen=True)
+class OpenedRecord:
+    """A record with the document of its searched texts."""
+
+    row: Row
+    columns: Columns
+    cells: Mapping[str, Any]  # the searched ones
+    texts: Sequence[Text]  # all of theirs, including a nested key that is kept
+    document: Document
+    written_id: str | None  # of the person
+
+    @property
+    def person(self) -> str | None:
+        """The ID as the worker's split knows it."""
+        return canonical_id(self.written_id) if self.written_id else None
+
+    def findings(self, search: Search, predictions: Sequence[Prediction], known: Sequence[Value] = ()) -> list[Finding]:
+        """Return the identifiers in the document. `known` are those of the person's records."""
+        column = self.columns.config.group_column or ""
+        is_personal = names_persons(column) or column in self.columns.named
+        own = [(self.written_id, kind_by_form(self.written_id))] if self.written_id and is_personal else []
+        return find_identifiers(self.document, search, predictions, [*known, *own], self._fields())
+
+    def values(self, findings: Sequence[Finding]) -> list[Value]:
+        """Return what the document holds in these places."""
+        return [(self.document.content[each.start : each.end], each.kind) for each in findings]
+
+    def _fields(self) -> Iterator[Finding]:
+        named = self.columns.named
+        for index, text in enumerate(self.document.texts):
+            name = text.name if text.name in named else str(text.place[0])
+            kind = named.get(name) or kind_of_field(text.key)
+            if (name not in named and kind is None) or is_null(text.value, may_lack=True):
+                continue
+            value = plain_text(text.value).strip()
+            fits = kind and len(value) <= _LONGEST_FIELD and re.search(_SIGNS.get(kind, r"\d"), value)
+            if name in named or fits:
+                yield Finding(*self.document.range_of(index), kind or kind_by_form(value), Detector.SITE)
+
+
+@dataclass(frozen=True)
+class ReplacedRecord:
+    """A record's new cells, and each finding with its replacement."""
+
+    cells: Mapping[str, Any]
+    replacements: Sequence[tuple[Finding, str]] = ()
+    scope: bytes = b""
+
+
+def opened(row: Row, columns: Columns) -> OpenedRecord:
+    """Collect a record's texts. Raises DataError if it has labels that a replacement would break."""
+    spans = span_columns(row, columns.config)
+    cells = {name: cell for name, cell in row.values.items() if name not in columns.kept and name not in spans}
+    texts = texts_in(cells)
+    searched = [text for text in texts if text.name not in columns.kept]
+    document = document_of(searched, columns.config.tokens_column)
+    return OpenedRecord(row, columns, cells, texts, document, written_groups_of([row], columns.config)[0])
+
+
+def replaced(
+    record: OpenedRecord, findings: Sequence[Finding], known: Sequence[Value], secret: bytes, locale: str
+) -> ReplacedRecord:
+    """Replace the findings. `known` are the identifiers of all of the person's records. Raises DataError."""
+
+    def within(scope: bytes, values: Sequence[Value]) -> ReplacedRecord:
+        return replace(_with_surrogates(record, findings, Surrogates(secret, scope, values, locale)), scope=scope)
+
+    if not findings:
+        return ReplacedRecord(record.row.values)
+    if record.person is not None:
+        return within(b"person:" + record.person.encode(errors="surrogatepass"), known)
+    values = record.values(findings)
+    keys = _keyed(record.row, record.columns)
+    if keys.given in _NO_INPUT:
+        return within(text_fingerprint(record.document.content), values)
+    # Records with one input are on one side of the test split, so they must have one input afterwards too.
+    found = within(keys.given, values)
+    if keys.answer and _keyed(replace(record.row, values=found.cells), record.columns).given == keys.given:
+        return within(keys.given + keys.answer, values)
+    return found
+
+
+def _keyed(row: Row, columns: Columns) -> KeyedRow:
+    return keyed_rows(Table(columns.task, (), [row], columns.config))[0]
+
+
+def _with_surrogates(record: OpenedRecord, findings: Sequence[Finding], surrogates: Surrogates) -> ReplacedRecord:
+    document = record.document
+    edits = [surrogates.edits(document.content, finding) for finding in findings]
+    by_text = document.edits_by_text(edit for own in edits for edit in own)
+    changed = {id(text): edited(text.value, own) for text, own in zip(document.texts, by_text, strict=True) if own}
+    cells = {
+        **record.row.values,
+        **with_texts(record.cells, (changed.get(id(each), each.value) for each in record.texts)),
+    }
+    by_column = {text.name: own for text, own in zip(document.texts, by_text, strict=True) if len(text.place) == 1}
+    cells |= moved_labels(record.row, cells, by_column, record.columns.config)
+    pairs = zip(findings, edits, strict=True)
+    return ReplacedRecord(cells, [(each, _new_value(document.content, each, own)) for each, own in pairs if own])
+
+
+def _new_value(content: str, finding: Finding, edits: Sequence[Edit]) -> str:
+    inside = [Edit(edit.start - finding.start, edit.end - finding.start, edit.text) for edit in edits]
+    return edited(content[finding.start : finding.end], inside)

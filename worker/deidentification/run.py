@@ -1,0 +1,246 @@
+"""A run from file to file, in three passes: check the records, search them, and write them.
+
+Nothing is written before the check has passed, and the result appears only when it is complete.
+"""
+
+import fcntl
+import hashlib
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import BinaryIO, TypeAlias
+
+from raflora.common.errors import ConfigError
+from raflora.common.system.durable import durable_file, sweep_parts, write_durably
+from raflora.worker.data.source import Layout
+from raflora.worker.deidentification import private_folder
+from raflora.worker.deidentification.columns import IMAGES
+from raflora.worker.deidentification.detection import Search
+from raflora.worker.deidentification.field_names import kind_of_field
+from raflora.worker.deidentification.findings import Kind
+from raflora.worker.deidentification.input_records import InputRecords, check_media, line_of
+from raflora.worker.deidentification.labels import Prediction
+from raflora.worker.deidentification.offsets import span_columns
+from raflora.worker.deidentification.page import page_of
+from raflora.worker.deidentification.prediction_cache import Classifier, PredictionCache
+from raflora.worker.deidentification.private_folder import Original, RecordOriginals
+from raflora.worker.deidentification.records import OpenedRecord, ReplacedRecord, opened, replaced
+from raflora.worker.deidentification.report import WITHOUT_CLASSIFIER, Report
+from raflora.worker.deidentification.tally import Tally
+from raflora.worker.readers.folders import root_of
+from raflora.worker.readers.rows import Row, replace_surrogates
+from raflora.worker.readers.seal import is_sealed, seal_of
+
+Track: TypeAlias = Callable[[Iterable[Row], str, int | None], Iterable[Row]]  # shows a pass, by its name and length
+_BATCH_CHARACTERS = 50_000  # which are classified and stored together; an interruption loses at most these
+
+
+@dataclass(frozen=True)
+class Job:
+    """What to read, how to search it, and where to write."""
+
+    records: InputRecords
+    out: Path
+    secret_file: Path
+    search: Search = field(default_factory=Search)
+    notes: Sequence[str] = ()  # for the report
+
+
+@dataclass(frozen=True)
+class Checked:
+    """What the first pass has found."""
+
+    num_records: int
+    names: Sequence[str]  # of the columns
+
+
+def untracked(rows: Iterable[Row], _doing: str, _total: int | None) -> Iterable[Row]:
+    """Show no progress."""
+    return rows
+
+
+def check(job: Job, track: Track = untracked) -> Checked:
+    """Read every record, and write nothing. Raises ConfigError or DataError if the job cannot be done."""
+    _check_paths(job)
+    names: dict[str, None] = {}
+    count = 0
+    for row in track(job.records.rows(), "checking", None):
+        check_media(row, job.records.columns, job.out)
+        spans = span_columns(row, job.records.columns.config)
+        names |= dict.fromkeys(name for name in row.values if name not in spans)
+        count += 1
+    return Checked(count, list(names))
+
+
+def deidentify(job: Job, checked: Checked, classifiers: Sequence[Classifier], track: Track = untracked) -> Report:
+    """Write the records, the originals and the page. Raises ConfigError or DataError."""
+    folder = private_folder.private_folder_of(job.out)
+    with ExitStack() as stack:
+        stack.enter_context(_locked(folder, job.out))
+        if is_new_secret := not job.secret_file.exists():
+            private_folder.create_secret(job.secret_file)
+        secret = private_folder.read_secret(job.secret_file)
+        cache = stack.enter_context(
+            closing(PredictionCache(folder / private_folder.PREDICTIONS_FILE, secret, classifiers))
+        )
+        tally = stack.enter_context(closing(Tally()))
+        has_persons = job.records.columns.config.has_groups
+        if classifiers or has_persons:
+            for record, predictions in _predicted(
+                job, track(job.records.rows(), "searching", checked.num_records), cache
+            ):
+                if record.person:
+                    tally.note_person(record.person, record.values(record.findings(job.search, predictions)))
+        with durable_file(job.out) as out, durable_file(folder / private_folder.ORIGINALS_FILE, 0o600) as originals:
+            records = _predicted(job, track(job.records.rows(), "replacing", checked.num_records), cache)
+            if _write(job, _results(job, records, tally, secret), out, originals) != checked.num_records:
+                raise ConfigError(f"{job.records.source.name}: has changed while it was read; run the command again")
+        report = _report(job, checked, classifiers, tally, is_new_secret=is_new_secret)
+        page = replace_surrogates(page_of(report, tally.most_frequent(), tally.examples()))
+        write_durably(folder / private_folder.PAGE_FILE, page.encode(), 0o600)
+        return report
+
+
+def _check_paths(job: Job) -> None:
+    out = job.out
+    source = job.records.source
+    if out.suffix.lower() not in (".jsonl", ".ndjson") or out.is_dir():
+        raise ConfigError(f"--out {out}: a file that ends in .jsonl is expected, which trains like the input")
+    if not out.parent.is_dir():
+        raise ConfigError(f"--out {out}: the folder {out.parent} does not exist")
+    is_inside = source.path.is_dir() and out.resolve().is_relative_to(source.path.resolve())
+    is_matched = (
+        source.listing and out.absolute().is_relative_to(root_of(source.path).absolute()) and out.match(source.name)
+    )
+    if is_inside or is_matched or (out.exists() and any(map(out.samefile, source.files))):
+        raise ConfigError(f"--out {out}: would be a part of the input {source.name}; choose another place")
+    if out.exists() and out.stat().st_size and not is_sealed(out):
+        raise ConfigError(f"--out {out}: exists, and is not as this command wrote it; delete it or choose another name")
+    if job.secret_file.exists():
+        private_folder.read_secret(job.secret_file)
+
+
+@contextmanager
+def _locked(folder: Path, out: Path) -> Iterator[None]:
+    """Create the private folder, keep other runs out of it, and leave no partial file."""
+    folder.mkdir(0o700, exist_ok=True)
+    folder.chmod(0o700)
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise ConfigError(f"--out {out}: another `raflora deidentify` is writing it") from None
+        try:
+            yield
+        finally:
+            sweep_parts(folder)
+            sweep_parts(out.parent, out.name)
+    finally:
+        os.close(descriptor)
+
+
+def _predicted(
+    job: Job, rows: Iterable[Row], cache: PredictionCache
+) -> Iterator[tuple[OpenedRecord, list[Prediction]]]:
+    batch: list[OpenedRecord] = []
+    size = 0
+    for row in rows:
+        batch.append(opened(row, job.records.columns))
+        size += len(batch[-1].document.content) + 1
+        if size >= _BATCH_CHARACTERS:
+            yield from zip(batch, cache.predict([one.document.content for one in batch]), strict=True)
+            batch = []
+            size = 0
+    yield from zip(batch, cache.predict([one.document.content for one in batch]), strict=True)
+
+
+def _results(
+    job: Job, records: Iterable[tuple[OpenedRecord, list[Prediction]]], tally: Tally, secret: bytes
+) -> Iterator[tuple[OpenedRecord, ReplacedRecord]]:
+    for line, (record, predictions) in enumerate(records, start=1):
+        known = tally.values_of(record.person)
+        result = replaced(record, record.findings(job.search, predictions, known), known, secret, job.search.locale)
+        tally.add(line, record, result)
+        yield record, result
+
+
+def _write(job: Job, results: Iterable[tuple[OpenedRecord, ReplacedRecord]], out: BinaryIO, originals: BinaryIO) -> int:
+    """Write both files, and return the number of records."""
+    columns = job.records.columns
+    originals.write(private_folder.header_line(columns.config.group_column))
+    total = hashlib.sha256()
+    line = 0
+    for line, (record, result) in enumerate(results, start=1):
+        content = b"\n" * (line > 1) + line_of(result.cells, columns)
+        total.update(content)
+        out.write(content)
+        document = record.document
+        identifiers = tuple(
+            Original(
+                each.kind,
+                each.detector,
+                document.texts[document.index_at(each.start)].place,
+                document.content[each.start : each.end],
+                new,
+            )
+            for each, new in result.replacements
+        )
+        originals.write(RecordOriginals(line, record.written_id, identifiers).encoded())
+    out.write(seal_of(total.digest()))
+    return line
+
+
+def _report(
+    job: Job, checked: Checked, classifiers: Sequence[Classifier], tally: Tally, *, is_new_secret: bool
+) -> Report:
+    folder = private_folder.private_folder_of(job.out)
+    columns = job.records.columns
+    num_alike, first = tally.look_alikes()
+    notes = [*job.notes, *_notes(job.records, classifiers)]
+    if num_alike:
+        notes.append(
+            f"{num_alike:,} records differ from another only in their identifiers (first: line {first}). They can be "
+            "in both the training and the test split, which makes the scores look better than they are."
+        )
+    return Report(
+        source=job.records.source.name,
+        out=str(job.out),
+        page=str(folder / private_folder.PAGE_FILE),
+        originals=str(folder / private_folder.ORIGINALS_FILE),
+        secret=str(job.secret_file),
+        is_new_secret=is_new_secret,
+        records=checked.num_records,
+        changed_records=tally.num_changed,
+        replaced={kind: tally.by_kind[kind] for kind in sorted(Kind, key=lambda kind: -tally.by_kind[kind])},
+        found_by=dict(tally.by_detector),
+        classifiers=[each.name for each in classifiers],
+        searched_columns=[name for name in checked.names if name not in columns.kept],
+        kept_columns=columns.kept,
+        group_column=columns.config.group_column,
+        look_alikes=num_alike,
+        notes=notes,
+    )
+
+
+def _notes(records: InputRecords, classifiers: Sequence[Classifier]) -> Iterator[str]:
+    config = records.columns.config
+    if not classifiers:
+        yield WITHOUT_CLASSIFIER
+    for each in classifiers:
+        if each.ignored_labels:
+            yield f"What {each.name} labels {', '.join(each.ignored_labels)} is not replaced."
+    yield from (f"Not read: {note}" for note in records.source.notes)
+    if config.ignore_columns:
+        yield f"These columns were left out: {', '.join(config.ignore_columns)}."
+    if records.source.layout is Layout.DOCUMENTS:
+        yield "The documents' file names were left out."
+    if IMAGES in records.columns.kept.values():
+        yield "Images and their file names were not searched, and may show identifiers."
+    if kind_of_field(config.group_column or "") in (Kind.NAME, Kind.EMAIL):
+        yield (
+            f"The column {config.group_column} identifies the persons for the test split and for opt-outs, so it stays "
+            "as it is. It is not trained. To replace it too: --set data.group_by=none"
+        )
