@@ -288,39 +288,58 @@ def load_data(
     nothing = Table(task, labels, (), config)
     if isinstance(preparation, StreamsExamples):
         preparation.store = store
-
-    def read(found: Source | None) -> Table:
-        if found is None:
-            return nothing
-        source = found.name
-        reading = with_progress(found.rows(columns_of(config), offline=offline), "reading")
-        rows = _some(found, spooled(reading, store.folder if store else None))
-        warn_unread_parts(source, found.notes)
-        warn_trained_on(source, found.warnings)
-        content_columns = _columns_with_content(config, column_names(rows))
-        table = replace(nothing, rows=drop_rejected(rows, content_columns))
-        if source == config.train or is_independent or config.opt_out:  # a public test set may have no IDs
-            check_groups(table.rows, config, source)
-        if is_independent and not history.rule.is_legacy:
-            check_independent(table, content_columns)
-        _check_answers(table, source, history)
-        return replace(table, rows=_checked_sample(table, source, seed))
-
+    read = partial(_read, table=nothing, history=history, seed=seed, offline=offline, is_independent=is_independent)
     split_as_before = partial(
         _legacy_split, given=_fingerprinter(preparation), seed=seed, is_independent=is_independent
     )
     sources = sources_of(config, task, history.rule)
-    train, test = map(read, sources)
+
+    train, test = (read(source, store) for source in sources)
     _check_splits(*sources)
+    # From here on, a record is a KeyedRow, which has its person and its digests.
     split = split_records(train, test, history, split_as_before, has_budget=is_independent)
-    data = _prepared(split, nothing, preparation, has_budget=is_independent)
-    data = replace(data, notes=data.notes + warn_replaced_after_training(split, history, sources[0]))
+    given = _known_fingerprints(split) if _has_keys_as_fingerprints(nothing) else _fingerprinter(preparation)
+    if split.train:
+        warn_overlap(*split.rows, config, given, has_classes=nothing.has_classes or not task)
+    replaced = warn_replaced_after_training(split, history, sources[0])
+    trained, tested, opt_outs = without_opt_outs(*split.rows, config, has_budget=is_independent)
+    data = _prepared(split.only([*trained, *tested]), nothing, preparation, given)
+    data = replace(data, opt_outs=opt_outs, notes=data.notes + replaced)
     if is_independent and data.preprocessing and data.preprocessing.image_range and config.image_range is None:
         raise DataError(
             "data.image_range: with a range that is measured, one image changes all others, which no noise covers; set "
             "it to the range of your modality, such as [-1000, 1000] for CT"
         )
     return data
+
+
+def _read(
+    found: Source | None,
+    store: ExampleStore | None,
+    *,
+    table: Table,
+    history: SiteHistory,
+    seed: int,
+    offline: bool,
+    is_independent: bool,
+) -> Table:
+    """Return the empty `table` with a source's usable records. Raises DataError."""
+    if found is None:
+        return table
+    config = table.config
+    source = found.name
+    reading = with_progress(found.rows(columns_of(config), offline=offline), "reading")
+    rows = _some(found, spooled(reading, store.folder if store else None))
+    warn_unread_parts(source, found.notes)
+    warn_trained_on(source, found.warnings)
+    content_columns = _columns_with_content(config, column_names(rows))
+    table = replace(table, rows=drop_rejected(rows, content_columns))
+    if source == config.train or is_independent or config.opt_out:  # a public test set may have no IDs
+        check_groups(table.rows, config, source)
+    if is_independent and not history.rule.is_legacy:
+        check_independent(table, content_columns)
+    _check_answers(table, source, history)
+    return replace(table, rows=_checked_sample(table, source, seed))
 
 
 def _legacy_split(
@@ -333,19 +352,14 @@ def _legacy_split(
     return rows, test
 
 
-def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, *, has_budget: bool) -> LocalData:
-    """Leave out the persons who opted out, and turn the other records into examples. Raises DataError."""
+def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, given: Fingerprinter) -> LocalData:
+    """Turn the records into examples, which the preparation tokenizes and stores. Raises DataError."""
     config = table.config
-    given = _known_fingerprints(split) if _has_keys_as_fingerprints(table) else _fingerprinter(preparation)
-    rows, test = ([one.row for one in side] for side in (split.train, split.test))
-    if rows:
-        warn_overlap(rows, test, config, given, has_classes=table.has_classes or not table.task)
-    rows, test, opt_outs = without_opt_outs(rows, test, config, has_budget=has_budget)
+    rows, test = split.rows
     shared = () if split.is_same_file else warn_shared_answers(replace(table, rows=rows), test)
     train = preparation.examples(rows, is_training=True) if rows else PreparedExamples((), 0)
     defaults = preparation.prompt_defaults() if rows and isinstance(preparation, DescribesPrompts) else None
     tested = preparation.examples(test, is_training=False) if test else PreparedExamples((), 0)
-    kept = split.only([*rows, *test])
     return LocalData(
         train=train.examples,
         test=tested.examples,
@@ -356,9 +370,8 @@ def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, *, h
         preprocessing=preparation.preprocessing() if isinstance(preparation, DescribesPreprocessing) else None,
         train_units=units_of(rows, train.sources, config),
         test_units=units_of(test, tested.sources, config),
-        opt_outs=opt_outs,
-        split=kept,
-        references=references_of(kept, preparation, config),
+        split=split,
+        references=references_of(split, preparation, config),
         notes=train.notes + tested.notes + shared,
         shown=train.shown or tested.shown,
         prompt_defaults=defaults,

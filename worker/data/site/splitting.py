@@ -38,6 +38,11 @@ class SiteSplit:
     digest: str = ""  # of which records are on which side, before opt-outs
     is_same_file: bool = False  # the settings ask for an evaluation on the training file
 
+    @property
+    def rows(self) -> tuple[list[Row], list[Row]]:
+        """The cells of the training and of the test records."""
+        return [one.row for one in self.train], [one.row for one in self.test]
+
     def only(self, rows: Sequence[Row]) -> "SiteSplit":
         """Return the split with only these of its records."""
         kept = set(map(id, rows))
