@@ -9,18 +9,18 @@ from math import isfinite
 from pathlib import Path
 from typing import Any
 
-from raflora.worker.config import DataConfig, not_found_hint
+from raflora.worker.config import DataConfig
 from raflora.worker.data.columns.alignment import aligned
 from raflora.worker.data.columns.checks import CAUSAL_LM, setting
 from raflora.worker.data.columns.contents import is_media, strings_in
 from raflora.worker.data.groups import written_groups_of
 from raflora.worker.data.loading import columns_of
 from raflora.worker.data.records.conversations import PROMPT_RESPONSE, format_of, prompt_for, response_in
+from raflora.worker.data.records.image_records import image_names
 from raflora.worker.data.records.turns import ASSISTANT, USER
 from raflora.worker.data.source import Layout, Role, Source
 from raflora.worker.deidentification.columns import IMAGES, LABELS, NUMBERS, PERSON, Columns, columns_in
 from raflora.worker.readers.layouts import layout_of
-from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError, NumberText, Row, by_file, replace_surrogates
 
 _SAMPLE = 1000  # records by which the columns are judged
@@ -75,8 +75,6 @@ def open_input(config: DataConfig, named: Sequence[str], *, offline: bool) -> In
     )
     if source.layout in (Layout.CLASS_FOLDERS, Layout.MEDIA):
         raise DataError(f"{source.name}: holds {source.description}, but only texts can be searched for identifiers")
-    if source.layout is Layout.HUB and not source.name.strip("./~").count("/") == source.name.count("/") <= 1:
-        raise DataError(f"{source.name}: {not_found_hint(source.name)}")
     if source.layout is Layout.FILE:  # its test records stay in it, with the column that marks them
         source = replace(source, role=None)
     asked = _asked(config)
@@ -94,8 +92,9 @@ def open_input(config: DataConfig, named: Sequence[str], *, offline: bool) -> In
     return InputRecords(source, columns, offline, None, is_mixed, any(each.messages for each in layouts))
 
 
-def check_media(row: Row, columns: Columns, out: Path) -> None:
-    """Raise DataError if the record has a recording or an image that the written file could not refer to."""
+def check_media(row: Row, columns: Columns, out: Path) -> bool:
+    """Return whether the record has images. Raises DataError for a recording, or an image that `out` cannot name."""
+    files = image_names(row, columns.config)
     for name, cell in row.values.items():
         if _has_bytes(cell):
             raise DataError(
@@ -108,11 +107,11 @@ def check_media(row: Row, columns: Columns, out: Path) -> None:
                     f"{row.where}: column {name!r} names a recording, which would still hold the identifiers and no "
                     "longer match its transcript; remove such records instead"
                 )
-            is_relative = not Path(file).is_absolute() and ":" not in file
-            if is_relative and row.folder.resolve() != file_of(out).parent.resolve():
-                raise DataError(
-                    f"{row.where}: column {name!r} names images in {row.folder}, so --out must be there too"
-                )
+            files.append(file)
+    is_relative = any(not Path(file).is_absolute() and ":" not in file for file in files)
+    if is_relative and row.folder.resolve() != out.parent.resolve():
+        raise DataError(f"{row.where}: names images relative to {row.folder}, so --out must be in that folder too")
+    return bool(files)
 
 
 def line_of(cells: Any, columns: Columns) -> bytes:

@@ -6,7 +6,11 @@ from itertools import pairwise
 
 from raflora.worker.deidentification.findings import Finding, Kind
 
-_GROUPS = re.compile(r"\d\d*(?:(?:[ ./-]|\)[ -]?| ?\(| [-/] )\d+)*")
+# A lone number of one or two digits counts only as a part of a code.
+_GROUPS = re.compile(
+    r"\d(?<!\d\d)(?:(?<=[A-Za-z]\d)|(?=\d\d|\d?(?:[A-Za-z]|[ ./()-]{1,3}\d)))"
+    r"\d*(?:(?:[ ./-]|\)[ -]?| ?\(| [-/] )\d+)*"
+)
 _UNSPACED = re.compile(r"\S+")
 _DIGITS = re.compile(r"\d+")
 _CODE = re.compile(r"[A-Za-z0-9]{1,129}(?:[-_][A-Z0-9]{1,40}(?![a-z])){0,8}")
@@ -32,13 +36,16 @@ _PUBLIC = re.compile(
     re.IGNORECASE,
 )
 _PHONE_CUE = re.compile(r"phone|\btel|fax|mobil|\bcell\b|\bcall|handy|pager|whatsapp|\bext\b|durchwahl", re.IGNORECASE)
+_OWNER = (
+    "record|account|card|patient|policy|member|case|order|customer|insurance|phone|pin|zip|licen[cs]e|passport|booking"
+)
 _NUMBER_CUE = re.compile(
-    r"(?:\b(?:id|mrn|ssn|pin|cvv|acct|iban|zip|plz|ext|pager|"
-    r"p\.? ?o\.? box|postfach|ending(?: in| with)?|last (?:4|four)(?: digits)?)|"
-    r"(?:record|account|card|patient|policy|member|case|order|customer|insurance|phone|pin|zip|fall|pat|licen[cs]e|"
-    r"passport|booking|claim)[-. ]{0,2}(?:number|no|nr|code|#)|nummer|account|\bnr)\b"
-    r"(?: is| ist| are)?[\s.:#=\"']{0,4}$",
-    re.IGNORECASE,
+    r"(?:\b(?:id|mrn|ssn|pin|cvv|acct|iban|zip|plz|ext|pager|p\.? ?o\.? box|postfach|ending(?: in| with)?|nr|"
+    rf"last (?:4|four)(?: digits)?)|(?:{_OWNER}|claim)[-. ]{{0,2}}(?:number|no|code)|nummer|account)$"
+)
+_LAST_OF_A_CUE = (  # which spares most numbers the search for one
+    *("id", "mrn", "ssn", "in", "cvv", "acct", "iban", "zip", "plz", "ext", "box", "fach", "ending", "with", "nr"),
+    *("4", "four", "digits", "er", "no", "code", "account"),
 )
 _ID_CUE = re.compile(r"\b(?:id|mrn|pin|account|nummer|nr|(?<!the )number(?! of))\b", re.IGNORECASE)
 _PHONE = re.compile(
@@ -56,7 +63,7 @@ def numbers_in(text: str) -> Iterator[Finding]:
     for found in _numbers(text):
         start, end = found.span()
         is_in_word = text[start - 1 : start].isalpha() or text[end : end + 1].isalpha()
-        if end <= done or (end - start < 3 and not is_in_word) or text[end : end + 1] in ("=", "*", ">"):
+        if end <= done or text[end : end + 1] in ("=", "*", ">"):
             continue
         code = _code_around(text, start) if is_in_word or text[start - 1 : start] in ("-", "_") else None
         if finding := code or _number_at(text, found):
@@ -89,6 +96,13 @@ def _numbers(text: str) -> Iterator[re.Match[str]]:
             yield found
 
 
+def _has_cue(text: str, start: int) -> bool:
+    """Return whether words such as "record number:" directly precede a position."""
+    before = text[max(0, start - _LOOK_BACK) : start].lower().rstrip(" \n#.:=\"'")
+    before = before.removesuffix(" is").removesuffix(" ist").removesuffix(" are")
+    return before.endswith(_LAST_OF_A_CUE) and _NUMBER_CUE.search(before) is not None
+
+
 def _is_announced(text: str, start: int) -> bool:
     """Return whether a word such as "ID" or "account" stands shortly before a position."""
     return _ID_CUE.search(text, max(0, start - 3 * _LOOK_BACK), start) is not None
@@ -109,7 +123,7 @@ def _code_around(text: str, position: int) -> Finding | None:
     if (dose := _DOSE.search(code)) and _UNIT.fullmatch(dose[1]):
         return None
     num_changes = sum(one.isdigit() != other.isdigit() for one, other in pairwise(re.sub("[-_ ]", "", code)))
-    has_cue = _NUMBER_CUE.search(text, max(0, found.start() - _LOOK_BACK), found.start()) is not None
+    has_cue = _has_cue(text, found.start())
     is_long = max(map(len, runs)) >= 5 or sum(map(len, runs)) >= 7
     is_mixed = len(code) >= 8 and num_changes >= 3 and code.isalnum() and (len(code) >= 10 or num_changes >= 4)
     is_asked = len(code) >= 8 and code.isalnum() and code.isupper() and _is_announced(text, found.start())
@@ -124,10 +138,11 @@ def _number_at(text: str, found: re.Match[str]) -> Finding | None:
     groups = _DIGITS.findall(found[0])
     if len(groups) > 1 and text[end - len(groups[-1]) - 1] == " " and _UNIT.match(text, end):
         end -= len(groups.pop()) + 1  # a number, and then a quantity
-    num_digits = sum(map(len, groups))
+    if (num_digits := sum(map(len, groups))) < 3:
+        return None
     before = text[max(0, start - _LOOK_BACK) : start]
     is_reply = num_digits >= 4 and before.endswith("\n") and not text[end : end + 1].strip("\n")
-    has_cue = num_digits >= 3 and bool(_NUMBER_CUE.search(before) or (is_reply and _is_announced(text, start)))
+    has_cue = _has_cue(text, start) or (is_reply and _is_announced(text, start))
     if (num_digits < 5 and not has_cue) or (is_quantity(text, start, end) and not (has_cue and num_digits >= 5)):
         return None
     is_international = before.endswith("+") and num_digits >= 8

@@ -91,7 +91,7 @@ _SECRET = re.compile(
     r"(?:assword|asswort|ser ?name|enutzername)(?: is:?| ist|\"?[:=]) ?[\"']?"
     r"(?P<value>(?=\S{0,40}[0-9_])[^\s\"',]{3,64}\w)"
 )
-_HOUSE_NUMBER = re.compile(r"[0-9](?:(?<=[a-zß.,] [0-9])|(?<=r\.[0-9]))")
+_HOUSE_NUMBER = re.compile(rf"{_CAPITAL}[a-zß-ÿ]{{2,40}}+[.,]? ?[0-9]")
 _LOOK_BACK = 64  # characters
 
 
@@ -125,9 +125,9 @@ def _addresses(text: str) -> Iterator[Finding]:
     number_first, number_last = _ADDRESSES
     yield from (Finding(*each.span(), Kind.ADDRESS) for each in number_first.finditer(text))
     done = 0
-    for number in _HOUSE_NUMBER.finditer(text):  # much faster than trying each capital
+    for number in _HOUSE_NUMBER.finditer(text):  # much faster than the whole pattern
         around = max(done, number.start() - _LOOK_BACK), number.end() + _LOOK_BACK
-        if number.start() >= done and (found := number_last.search(text, *around)) and found.start() < number.start():
+        if number.start() >= done and (found := number_last.search(text, *around)) and found.start() < number.end():
             done = found.end()
             yield Finding(*found.span(), Kind.ADDRESS)
 

@@ -22,7 +22,7 @@ from raflora.common.system.durable import durable_file, write_durably
 from raflora.worker.config import DataConfig
 from raflora.worker.data.site.opt_outs import listed_among
 from raflora.worker.deidentification.findings import Detector, Kind
-from raflora.worker.readers.folders import is_pattern, root_of
+from raflora.worker.readers.folders import files_under, is_pattern
 from raflora.worker.readers.rows import DataError
 from raflora.worker.readers.source_digest import content_digest
 
@@ -72,9 +72,10 @@ def private_folders_in(source: str) -> list[Path]:
     """Return the folders of the file, or of the files in the folder or pattern, that `data.train` names."""
     path = Path(source).expanduser().absolute()
     with suppress(OSError):
-        if path.is_dir() or is_pattern(path):
-            return sorted(each.parent for each in root_of(path).glob(f"**/*{_ENDING}/{ORIGINALS_FILE}"))
-        return [each for each in {private_folder_of(path), private_folder_of(path.resolve())} if each.is_dir()]
+        if path.is_dir():
+            return [each for each in path.rglob(f"*{_ENDING}") if texts_in_folder(each)]
+        files = files_under(path)[1] if is_pattern(path) else {path, path.resolve()}
+        return [each for each in map(private_folder_of, files) if each.is_dir()]
     return []
 
 

@@ -16,7 +16,6 @@ from raflora.common.errors import ConfigError
 from raflora.common.system.durable import durable_file, sweep_parts, write_durably
 from raflora.worker.data.source import Layout
 from raflora.worker.deidentification import private_folder
-from raflora.worker.deidentification.columns import IMAGES
 from raflora.worker.deidentification.detection import Search
 from raflora.worker.deidentification.field_names import kind_of_field
 from raflora.worker.deidentification.findings import Kind
@@ -54,6 +53,7 @@ class Checked:
 
     num_records: int
     names: Sequence[str]  # of the columns
+    num_with_images: int
 
 
 def untracked(rows: Iterable[Row], _doing: str, _total: int | None) -> Iterable[Row]:
@@ -66,12 +66,13 @@ def check(job: Job, track: Track = untracked) -> Checked:
     _check_paths(job)
     names: dict[str, None] = {}
     count = 0
+    num_with_images = 0
     for row in track(job.records.rows(), "checking", None):
-        check_media(row, job.records.columns, job.out)
+        num_with_images += check_media(row, job.records.columns, job.out)
         spans = span_columns(row, job.records.columns.config)
         names |= dict.fromkeys(name for name in row.values if name not in spans)
         count += 1
-    return Checked(count, list(names))
+    return Checked(count, list(names), num_with_images)
 
 
 def deidentify(job: Job, checked: Checked, classifiers: Sequence[Classifier], track: Track = untracked) -> Report:
@@ -200,6 +201,8 @@ def _report(
     columns = job.records.columns
     num_alike, first = tally.look_alikes()
     notes = [*job.notes, *_notes(job.records, classifiers)]
+    if checked.num_with_images:
+        notes.append(f"The images of {checked.num_with_images:,} records and their file names were not searched.")
     if num_alike:
         notes.append(
             f"{num_alike:,} records differ from another only in their identifiers (first: line {first}). They can be "
@@ -237,8 +240,6 @@ def _notes(records: InputRecords, classifiers: Sequence[Classifier]) -> Iterator
         yield f"These columns were left out: {', '.join(config.ignore_columns)}."
     if records.source.layout is Layout.DOCUMENTS:
         yield "The documents' file names were left out."
-    if IMAGES in records.columns.kept.values():
-        yield "Images and their file names were not searched, and may show identifiers."
     if kind_of_field(config.group_column or "") in (Kind.NAME, Kind.EMAIL):
         yield (
             f"The column {config.group_column} identifies the persons for the test split and for opt-outs, so it stays "
