@@ -2,7 +2,7 @@
 
 import glob
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
@@ -37,10 +37,10 @@ def located_in_file(content: Mapping[str, Any], file: Path) -> dict[str, Any]:
     return with_paths(content, found)
 
 
-def paths_from(folder: Path, content: Mapping[str, Any]) -> dict[str, str]:
-    """Return the relative paths by their keys, made absolute from this folder."""
+def paths_from(folder: Path, content: Mapping[str, Any], moved: Callable[[str], str] = str) -> dict[str, str]:
+    """Return the relative paths by their keys, made absolute from this folder. `moved` gives a path's place today."""
     relative = {key: path for key, path in _paths_in(content).items() if not path.startswith(("/", "~"))}
-    found = {key: str(folder.absolute() / path) for key, path in relative.items()}
+    found = {key: moved(str(folder.absolute() / path)) for key, path in relative.items()}
     return {key: path for key, path in found.items() if key not in _MAY_BE_NAMES or is_present(path)}
 
 

@@ -12,8 +12,9 @@ from raflora.cli.admin.authority import hint
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import human_seconds, plain
 from raflora.cli.support.output import Format, LiveScreen, stderr_console
-from raflora.cli.support.roles import existing_folder, settings_beside, site_settings_of
+from raflora.cli.support.roles import existing_folder, site_settings_of
 from raflora.cli.support.site_model import warn_of_changes
+from raflora.cli.support.site_settings import SiteSettings, record_settings, settings_for
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.agent.personalization.export import HOME
@@ -50,13 +51,11 @@ async def personalize(
     set_up_logs("text", "warning")
     settings = None if state else _checked(site_settings_of(config, set_))
     folder = existing_folder("state_dir", settings.state_dir if settings else state or Path(), config)
-    current = settings or settings_beside(folder, set_)
-    if settings is None and set_:
-        if current is None:
-            raise ConfigError(f"--set: there is no {folder.name}.toml beside {folder}; pass the settings with --config")
-        settings = _checked(current)
-    elif settings is None and current:
-        apply_opt_outs(folder, current.data)
+    found = SiteSettings(settings, config) if settings else _settings_of_folder(folder, set_)
+    current = found.config if found else None
+    settings = current if set_ else settings
+    if again:
+        hint(_source_sentence(found))
     try:
         with _Screen() as screen:
             data, seconds = (settings.data, settings.max_personalization_seconds) if settings else (None, None)
@@ -66,6 +65,8 @@ async def personalize(
                 gain = await request_personalization(folder, screen.wait, screen.show, data, seconds, current=current)
     except (TaskFailed, TrainerDied) as error:
         raise Failed(f"the trainer failed: {error}") from None
+    if again and config and current:  # later commands must not go back to the worker's earlier settings
+        record_settings(current, config, set_)
     changes = warn_of_changes(folder, current)
     if format == "json":
         outdated = {"changes": changes} if changes else {}
@@ -111,6 +112,25 @@ class _Screen(LiveScreen):
             )
         # After a federation task interrupts the work, earlier results are reported again. Do not print them twice.
         self._last = progress if progress.doing or progress.answers else replace(self._last, doing="")
+
+
+def _settings_of_folder(folder: Path, overrides: tuple[str, ...]) -> SiteSettings | None:
+    """Return a state folder's settings, and apply their list of opt-outs. Raises ConfigError."""
+    found = settings_for(folder, overrides)
+    if found is None and overrides:
+        raise ConfigError(f"--set: the settings of {folder} are unknown; pass them with --config")
+    if found and overrides:
+        _checked(found.config)
+    elif found:
+        apply_opt_outs(folder, found.config.data)
+    return found
+
+
+def _source_sentence(found: SiteSettings | None) -> str:
+    if found and found.file:
+        return plain(f"using the settings in {found.file}, with data.train = {found.config.data.train}")
+    data = f", with data.train = {found.config.data.train}" if found else ""
+    return plain(f"no settings file is known, so the last settings apply{data}; --config names others")
 
 
 def _about(seconds: float) -> str:

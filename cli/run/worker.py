@@ -14,6 +14,7 @@ from raflora.cli.run.terminal.screen import wants_screen, worker_screen
 from raflora.cli.support.errors import ExitCode
 from raflora.cli.support.multi_worker import files_of, run_together
 from raflora.cli.support.roles import settings_of
+from raflora.cli.support.site_settings import record_settings
 from raflora.common.errors import ConfigError
 from raflora.common.settings import failpoints_plan
 from raflora.common.system.failpoints import arm_as_planned
@@ -53,7 +54,7 @@ async def worker(
 
 
 def _settings_in(file: Path | None, overrides: tuple[str, ...]) -> WorkerConfig:
-    """Load a worker's settings. Raises ConfigError if they are invalid or the model, data or script is missing.
+    """Load and record a worker's settings. Raises ConfigError if they are invalid or name something that is missing.
 
     This runs before the coordinator is contacted, so that a worker that cannot load does not use up a join token.
     """
@@ -65,4 +66,5 @@ def _settings_in(file: Path | None, overrides: tuple[str, ...]) -> WorkerConfig:
             raise ConfigError(f"{check.name}: {check.found}; {check.advice}")
     if not script:
         require_hub(settings.model)
+    record_settings(settings, file, overrides)
     return settings

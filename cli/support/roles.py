@@ -1,13 +1,11 @@
 """Loads worker or coordinator settings, and detects a settings file that belongs to the other role."""
 
-import json
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Literal, TypeVar
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings, read_toml
-from raflora.common.settings_paths import paths_from
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.config import WorkerConfig
 
@@ -48,18 +46,6 @@ def site_settings_of(path: Path | None, overrides: Iterable[str] = ()) -> Worker
         if path is None or (read_toml(path).keys() | named) & {"model", "data", "trainer"}:
             raise
         return settings_of(WorkerConfig, path, overrides=(*given, f'trainer.script="{YOUR_SCRIPT}"'))
-
-
-def settings_beside(state_dir: Path, overrides: tuple[str, ...] = ()) -> WorkerConfig | None:
-    """Return the settings that joining wrote beside a state folder, if they are there. Raises ConfigError."""
-    state_dir = state_dir.absolute()
-    file = state_dir.parent / f"{state_dir.name}.toml"
-    if not file.is_file() or Path(str(read_toml(file).get("state_dir", ""))).name != state_dir.name:
-        return None
-    content = read_toml(file)
-    paths = paths_from(file.parent, content) if content["state_dir"] == state_dir.name else {}
-    located = [f"{key}={json.dumps(path, ensure_ascii=False)}" for key, path in paths.items()]
-    return site_settings_of(file, (*located, *overrides))
 
 
 def existing_folder(key: str, named: Path, path: Path | None) -> Path:

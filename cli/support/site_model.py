@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raflora.cli.results.origin import read_origin
 from raflora.cli.support.formatting import plain
-from raflora.cli.support.roles import settings_beside
+from raflora.cli.support.site_settings import settings_for
 from raflora.common.errors import ConfigError
 from raflora.worker.agent.auth.identity import has_had_worker
 from raflora.worker.agent.personalization.export import HOME
@@ -54,9 +54,10 @@ def warn_of_changes(state_dir: Path, current: WorkerConfig | None) -> list[str]:
 
 
 def current_settings(state_dir: Path) -> WorkerConfig | None:
-    """Return the settings beside a state folder. A mistake in them must not keep the site from using its model."""
+    """Return a state folder's settings as of today. A mistake in them must not keep the site from using its model."""
     with suppress(ConfigError):
-        return settings_beside(state_dir)
+        found = settings_for(state_dir)
+        return found.config if found else None
     return None
 
 

@@ -142,7 +142,7 @@ class PersonalizationContext:
         self, lora_rank: int, scaling: float, *, num_rounds: int | None = None, on_step: OnStep = ignore_step
     ) -> Path:
         """Train the local-only baseline through `num_rounds` rounds (default: all) and return its path."""
-        await asyncio.to_thread(discard_stale_runs, self.work, self.digests.train)
+        await asyncio.to_thread(discard_stale_runs, self.work, self.digests.train, self.config.data)
         run = self.alone_on_its_way(lora_rank, scaling)
         if not run.has_begun:
             await asyncio.to_thread(run.begin, encode(self.untrained(lora_rank)))

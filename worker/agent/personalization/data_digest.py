@@ -2,7 +2,7 @@
 
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -15,10 +15,11 @@ from raflora.worker.readers.source_digest import DIGEST_LENGTH, content_digest, 
 
 _FILE = "trained-on"  # in the work folder: the digest of the data on which its adapters were trained
 _AGAIN_FILE = "again"  # beside it: the settings of an unfinished `raflora personalize --again`
-# The digests stand for the files, and the other keys only choose test records or save time.
+_SETTINGS_FILE = "trained-with"  # beside it: the data settings with which they were trained
+# The digests stand for the files, and the other keys only choose test records, change words or save time.
 _NOT_COMPARED = {
     *("train", "opt_out", "opt_out_may_match_nobody", "test", "test_split", "holdout"),
-    *("group_column", "group_by", "groups_are_persons", "batch_by_length", "ignore_columns"),
+    *("groups_are_persons", "batch_by_length"),
 }
 
 
@@ -55,6 +56,8 @@ def changed_data(earlier: DataDigests, later: DataDigests) -> list[str]:
 def changed_settings(earlier: DataConfig, later: DataConfig) -> list[str]:
     """Return the keys with other values, among those that decide what is trained."""
     keys = [key for key, value in earlier if key not in _NOT_COMPARED and value != getattr(later, key)]
+    if later.holdout < earlier.holdout and not earlier.test:  # a larger one never applies to a site's model
+        keys.append("holdout")
     is_moved = Path(earlier.train).is_absolute() and Path(earlier.train).name == Path(later.train).name
     if earlier.train != later.train and not is_moved and not is_present(later.train):  # another Hub dataset
         keys.append("train")
@@ -76,12 +79,17 @@ def differs(one: str, other: str) -> bool:
     return bool(one and other) and one != other
 
 
-def discard_stale_runs(work: Path, train_digest: str) -> None:
-    """Delete the adapters in the work folder if they were trained on other data, and record this data."""
+def discard_stale_runs(work: Path, train_digest: str, data: DataConfig | None = None) -> None:
+    """Delete the adapters in the work folder if they were trained on other data or settings, and record these."""
     marker = work / _FILE
     stored = marker.read_text(encoding="ascii", errors="replace") if marker.is_file() else ""
-    if differs(stored, train_digest):
+    earlier = None
+    with suppress(OSError, ValueError):
+        earlier = DataConfig.model_validate_json((work / _SETTINGS_FILE).read_bytes())
+    if differs(stored, train_digest) or (earlier and data and changed_settings(earlier, data)):
         _discard_runs(work)
+    if data and earlier != data:
+        write_durably(work / _SETTINGS_FILE, data.model_dump_json().encode())
     if train_digest not in ("", stored):
         write_durably(marker, train_digest.encode())
 

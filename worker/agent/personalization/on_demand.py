@@ -14,7 +14,13 @@ from raflora.worker.agent.auth.identity import is_held, lock_state_dir
 from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
 from raflora.worker.agent.personalization import history
 from raflora.worker.agent.personalization.context import PersonalizationContext
-from raflora.worker.agent.personalization.data_digest import DataDigests, digests_of, fresh_runs, has_other_opt_outs
+from raflora.worker.agent.personalization.data_digest import (
+    DataDigests,
+    changed_settings,
+    digests_of,
+    fresh_runs,
+    has_other_opt_outs,
+)
 from raflora.worker.agent.personalization.gain import Gain
 from raflora.worker.agent.personalization.history import absolute_data, held_out, with_test_of
 from raflora.worker.agent.personalization.pipeline import (
@@ -124,9 +130,14 @@ async def personalize_again(
     known = _history_in(state_dir)
     _check_can_personalize(state_dir, known)
     settings = _settings_of(known, site_model(state_dir), current)
-    if current is not None:
-        # Another holdout could test on records that the global adapter was trained on.
-        split = {"holdout": settings.data.holdout, "test": current.data.test or settings.data.test}
+    if current is None:
+        _check_one_source(known, settings)
+    else:
+        if current.data.holdout > settings.data.holdout and not current.data.test:
+            why = "a larger one would test on records that the global adapter was trained on"
+            log.warning("data.holdout stays as it was", holdout=settings.data.holdout, why=why)
+        holdout = min(current.data.holdout, settings.data.holdout)
+        split = {"holdout": holdout, "test": current.data.test or settings.data.test}
         data = history.with_opt_outs_of(absolute_data(current.data.model_copy(update=split)), settings.data)
         limit = current.max_personalization_seconds
         settings = settings.model_copy(update={"data": data, "max_personalization_seconds": limit})
@@ -134,6 +145,18 @@ async def personalize_again(
     with lock_state_dir(state_dir):
         await asyncio.to_thread(delete_texts_before_opt_outs, state_dir, settings.data)
         return await _watched(_in_this_process(_from_the_start, known, settings, digests), state_dir, on_progress)
+
+
+def _check_one_source(known: history.TrainingHistory, made_with: WorkerConfig) -> None:
+    """Raise ConfigError if the model and the worker's last start have other data, of which either may be withdrawn."""
+    started_with = known.settings.data
+    changes = changed_settings(made_with.data, started_with)
+    changes += ["data.train"] if made_with.data.train != started_with.train else []
+    if changes:
+        raise ConfigError(
+            f"--again: the worker was last started with another {', '.join(dict.fromkeys(changes))} than this site's "
+            "model was made with, and its settings file is unknown; pass today's with --config"
+        )
 
 
 async def _from_the_start(context: PersonalizationContext, start: Evaluate) -> Gain:

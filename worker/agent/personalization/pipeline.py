@@ -131,7 +131,7 @@ async def _score_model(context: PersonalizationContext, start: Evaluate, known: 
 async def _compare_candidates(context: PersonalizationContext, start: Evaluate, model: KeptModel | None) -> Gain:
     """Train the missing candidates and score all. Without a finished `model`, also choose and export one."""
     run_dir = _run_dir(context, start)
-    await asyncio.to_thread(discard_stale_runs, context.work, context.digests.train)
+    await asyncio.to_thread(discard_stale_runs, context.work, context.digests.train, context.config.data)
     if context.past.has_local_pass:
         await asyncio.to_thread(_tidy, run_dir)  # an interrupted run for an earlier adapter has large checkpoints
         gain = await LocalPass(context, start, run_dir, model).run()

@@ -1,0 +1,137 @@
+"""Which settings belong to a state folder, so that a command that gets only the folder sees today's.
+
+A worker records its settings file when it starts, and the values that `--set` or the environment gave it. Such a value
+holds until the file's own value for its key changes. Only the settings of model and data are recorded.
+"""
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from pydantic import TypeAdapter
+
+from raflora.cli.support.roles import site_settings_of
+from raflora.common.errors import ConfigError
+from raflora.common.settings import environment_keys, load_settings, read_toml
+from raflora.common.settings_paths import after_move, located_in_state, paths_from
+from raflora.common.system.durable import write_durably
+from raflora.worker.agent.auth.identity import lock_state_dir
+from raflora.worker.agent.personalization.history import with_absolute_paths
+from raflora.worker.config import WorkerConfig
+
+RECORD_FILE = "settings-source.json"  # in a state folder
+_SECTIONS = {"state_dir", "model", "data", "trainer", "max_personalization_seconds"}
+
+
+@dataclass(frozen=True)
+class SiteSettings:
+    """A state folder's settings as of today."""
+
+    config: WorkerConfig
+    file: Path | None  # None: there is none any more, so these are the settings as they were last used
+
+
+@dataclass(frozen=True)
+class _Record:
+    file: str  # empty if there was none
+    working_dir: str  # from which the file's relative paths start
+    in_file: dict[str, Any]  # its values then, by keys such as "data.train"
+    overridden: tuple[str, ...]
+    used: dict[str, Any]  # with absolute paths
+    unused: tuple[str, ...]  # the other files beside the state folder that named it then
+
+
+def record_settings(config: WorkerConfig, file: Path | None, overrides: Sequence[str]) -> None:
+    """Record where these settings come from, unless the state folder is in use or cannot be written."""
+    keys = {each.partition("=")[0].strip() for each in overrides}.union(environment_keys())
+    in_file = _flattened(read_toml(file)) if file else {}
+    used = config.model_dump(mode="json", include=_SECTIONS, exclude_unset=True) | {"state_dir": str(config.state_dir)}
+    is_beside = file and (file.resolve().parent / in_file.get("state_dir", "")) == config.state_dir
+    beside = _readable_files_naming(config.state_dir.absolute())
+    record = _Record(
+        file=str(file.absolute()) if file else "",
+        working_dir=str(file.resolve().parent if file and is_beside else Path.cwd()),
+        in_file=in_file,
+        overridden=tuple(key for key in _flattened(used) if {key, key.partition(".")[0]} & keys),
+        used=with_absolute_paths(used),
+        unused=tuple(each.name for each in beside if file is None or not each.samefile(file)),
+    )
+    with suppress(ConfigError), lock_state_dir(config.state_dir):  # the caller's own lock reports the problem
+        write_durably(config.state_dir / RECORD_FILE, TypeAdapter(_Record).dump_json(record, indent=2), mode=0o600)
+
+
+def settings_for(state_dir: Path, overrides: Sequence[str] = ()) -> SiteSettings | None:
+    """Return a state folder's settings, or None if they are unknown. Raises ConfigError if they are invalid."""
+    state_dir = state_dir.absolute()
+    record = _read_record(state_dir)
+    if record is None:
+        file = _file_beside(state_dir)
+        return _from_file(file, paths_from(file.parent, read_toml(file)), state_dir, overrides) if file else None
+    moved = partial(after_move, earlier=Path(record.used["state_dir"]), now=state_dir)
+    used = located_in_state(record.used, state_dir)
+    file = Path(moved(record.file)) if record.file else None
+    working_dir = Path(record.working_dir)
+    if file is None or not _is_still_its_file(file, record, state_dir):
+        file = _file_beside(state_dir) if record.file else None  # it may have been renamed
+        if file is None or file.name in record.unused:
+            return SiteSettings(load_settings(WorkerConfig, None, overrides=overrides, given=used), None)
+    content = read_toml(file)
+    unchanged = {key for key in record.overridden if _flattened(content).get(key) == record.in_file.get(key)}
+    kept = {key: value for key, value in _flattened(used).items() if key in unchanged and value is not None}
+    return _from_file(file, paths_from(working_dir, content, moved) | kept, state_dir, overrides)
+
+
+def _read_record(state_dir: Path) -> _Record | None:
+    with suppress(OSError, ValueError):
+        record = TypeAdapter(_Record).validate_json((state_dir / RECORD_FILE).read_bytes())
+        return record if "state_dir" in record.used else None
+    return None
+
+
+def _is_still_its_file(file: Path, record: _Record, state_dir: Path) -> bool:
+    if not file.is_file():
+        return False
+    named = read_toml(file).get("state_dir")
+    return named == record.in_file.get("state_dir") or Path(str(named)).name == state_dir.name
+
+
+def _file_beside(state_dir: Path) -> Path | None:
+    """Return the file that joining wrote beside the folder, or else the only one there that names it."""
+    joined = state_dir.parent / f"{state_dir.name}.toml"
+    if joined.is_file() and _names(joined, state_dir):
+        return joined
+    found = list(_readable_files_naming(state_dir))
+    return found[0] if len(found) == 1 else None
+
+
+def _readable_files_naming(state_dir: Path) -> Iterator[Path]:
+    for file in state_dir.parent.glob("*.toml"):
+        with suppress(ConfigError):  # it may belong to another program
+            if _names(file, state_dir):
+                yield file
+
+
+def _names(file: Path, state_dir: Path) -> bool:
+    content = read_toml(file)
+    default = WorkerConfig.model_fields["state_dir"].default if "data" in content else ""
+    return Path(str(content.get("state_dir", default))).name == state_dir.name
+
+
+def _from_file(file: Path, values: Mapping[str, Any], state_dir: Path, overrides: Sequence[str]) -> SiteSettings:
+    located = {**values, "state_dir": str(state_dir)}
+    given = [f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in located.items()]
+    return SiteSettings(site_settings_of(file, (*given, *overrides)), file)
+
+
+def _flattened(content: Mapping[str, Any], section: str = "") -> dict[str, Any]:
+    """Return the recorded sections' values by their keys."""
+    found: dict[str, Any] = {}
+    for name, value in content.items():
+        if section or name in _SECTIONS:
+            key = f"{section}{name}"
+            found |= _flattened(value, f"{key}.") if isinstance(value, dict) else {key: value}
+    return found
