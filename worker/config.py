@@ -397,9 +397,10 @@ class SitePolicy(_SumSwitches):
     in a secure sum. If true, they are never part of one; a site that was in one cannot switch to true. Unset: true,
     unless the federation has `aggregation.secure_reports` and this site trains."""
     may_send_preprocessing: bool | None = None
-    """Whether to send the preprocessing settings that exports publish: maximum length, prompt format and template, and
-    image size and range. A measured range is withheld with `privacy`, or if `may_send_metrics` or
-    `may_send_data_summary` is false. Unset: true, unless this worker has already joined without sending them."""
+    """Whether to send the preprocessing settings that exports publish: maximum length, prompt format and template,
+    whether prompts have a system message or tools, and image size and range. What is measured on the records is
+    withheld with `privacy`, and a measured range also if `may_send_metrics` or `may_send_data_summary` is false.
+    Unset: true, unless this worker has already joined without sending them."""
     may_send_retention: bool | None = None
     """Whether to send how many built-in general questions a chat model's global adapter gets right. No record is read
     for that. Unset: true, unless `may_send_metrics` is false at a site without `privacy`, or this worker has already

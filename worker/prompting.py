@@ -1,15 +1,26 @@
 """How a language model is asked so that it answers as in training. Every way to run a model reads these values.
 
-They are stored with the model and never sent to a coordinator. Decoding is always greedy, without penalties.
+They are stored with the model, and a coordinator learns at most which parts a prompt has. Decoding is always greedy,
+without penalties.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from raflora.common.reports.preprocessing import CHAT, PLAIN_TEXT, Preprocessing, with_system_message
+from raflora.common.reports.preprocessing import (
+    CHAT,
+    PLAIN_TEXT,
+    SITE_MESSAGE,
+    SYSTEM_MESSAGE,
+    TOOLS,
+    Preprocessing,
+    with_system_message,
+)
 
 DEFAULT_NEW_TOKENS = 256
+VARYING_MESSAGES = "system messages"  # this and the next are the words of `PromptDefaults.varying`
+VARYING_TOOLS = "tools"
 
 
 @dataclass(frozen=True)
@@ -38,6 +49,17 @@ class PromptFormat:
         """The system message of a question that has none."""
         usual = self.defaults.system_message
         return with_system_message(self.system_message, usual) if usual else self.system_message
+
+    @property
+    def parts(self) -> set[str]:
+        """The parts of the training prompts, as in `Preprocessing.prompt_parts`."""
+        usual = self.defaults
+        found = {
+            SITE_MESSAGE: self.system_message,
+            SYSTEM_MESSAGE: usual.system_message or VARYING_MESSAGES in usual.varying,
+            TOOLS: usual.tools or VARYING_TOOLS in usual.varying,
+        }
+        return {part for part, is_there in found.items() if is_there}
 
     @property
     def full_template(self) -> str:

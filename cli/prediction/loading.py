@@ -14,7 +14,7 @@ from pydantic import ValidationError
 
 from raflora.cli.results.evaluate import BaseModelOptions, is_merged
 from raflora.cli.results.origin import Origin, read_origin
-from raflora.cli.results.preprocessing import varying_note
+from raflora.cli.results.preprocessing import lacking_parts_note, varying_note
 from raflora.cli.support.base_location import named_base
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.site_model import adapter_in, settings_behind
@@ -164,6 +164,8 @@ def read_export(folder: Path, overrides: Mapping[str, Any]) -> Export:
     if origin.preprocessing_differs:
         differing = plain(", ".join(origin.preprocessing_differs))
         notes.append(f"the sites differ in {differing}; the export records only one of their settings")
+    if "system_message" not in overrides and (lacking := lacking_parts_note(origin)).startswith("warning: "):
+        notes.append(lacking.removeprefix("warning: "))
     return Export(folder, _with_given_message(origin, overrides.get("system_message")), config, tuple(notes))
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from raflora.cli.results.origin import Origin
 from raflora.cli.support.formatting import plain
-from raflora.common.reports.preprocessing import PLAIN_TEXT, TEMPLATE, Preprocessing
+from raflora.common.reports.preprocessing import PLAIN_TEXT, TEMPLATE, UNKNOWN_PARTS, Preprocessing, parts_in_words
 from raflora.common.tasks import SEQ2SEQ, Input, Target, task_spec, whisper_suppression
 from raflora.worker.peft_format import write_chat_template
 from raflora.worker.prompting import PromptFormat
@@ -74,12 +74,41 @@ def preprocessing_warnings(origin: Origin) -> Iterator[str]:
     used = origin.preprocessing
     if used is not None and used.prompt_format in (TEMPLATE, PLAIN_TEXT) and task_spec(origin.task).is_language_model:
         yield "note: this model was not trained through a chat template; prompt it as the code above does"
+    if lacking := lacking_parts_note(origin):
+        yield lacking
     if origin.defaults.system_message or origin.defaults.tools:
         yield "note: this folder quotes the system message or tools of the training records, without any noise"
     if origin.defaults.varying:
         yield f"warning: {plain(varying_note(origin))}"
     if origin.asked and origin.asked.chat and not origin.answer_ends:
         yield "warning: the stop tokens are unknown, so answers may not end; pass --model FOLDER, with raflora[worker]"
+
+
+def lacking_parts_note(origin: Origin) -> str:
+    """Say how the prompts behind the federation's scores differ from those of this export, or return ""."""
+    used = origin.preprocessing
+    if (
+        origin.site_adapter
+        or not task_spec(origin.task).is_language_model
+        or (used and used.prompt_format == PLAIN_TEXT)
+    ):
+        return ""
+    parts = used.parts if used else {UNKNOWN_PARTS}
+    own = origin.asked.parts if origin.asked else set()
+    remedy = "ask a site for them, or export at a site with --worker SITE.toml"
+    if lacking := parts_in_words(parts - own):
+        return (
+            f"warning: the sites trained and scored this model with their {lacking}, which this export lacks; without "
+            f"them, its answers can be far worse than the scores: {remedy}"
+        )
+    if given := parts_in_words(own):
+        return f"note: this export has one site's {given}, but the federation's scores are for each site's own"
+    if UNKNOWN_PARTS in parts:
+        return (
+            "note: not every site has said whether its prompts have a system message or tools; if they have, the "
+            f"federation's scores hold only with them: {remedy}"
+        )
+    return ""
 
 
 def varying_note(origin: Origin) -> str:

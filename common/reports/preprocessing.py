@@ -1,13 +1,13 @@
 """The preprocessing with which a site turns a record into model input. It travels with every export.
 
-Everything here is pure, and describes settings; only a measured `image_range` depends on the site's records.
+Everything here is pure, and describes settings; only a measured `image_range` and `prompt_parts` depend on the records.
 """
 
 import json
 import math
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Any
 
@@ -23,11 +23,20 @@ PROMPT_FORMAT = "prompt format (data.format, data.chat, data.prompt_template)"
 UNREPORTED = "unknown settings (sites that did not report their preprocessing)"
 CHANGED = "earlier settings (sites that changed their preprocessing after contributing)"
 CHAT_DEFAULT = "what an unset data.chat may mean (model.prefer_chat)"
+# The words of `Preprocessing.prompt_parts`.
+SITE_MESSAGE = "site_message"  # data.system_message
+SYSTEM_MESSAGE = "system_message"  # of most records
+TOOLS = "tools"  # of most records
+NO_PARTS = "none"
+UNKNOWN_PARTS = "unknown"  # a site has not said what its records have
+_PROMPT_PARTS = {SITE_MESSAGE, SYSTEM_MESSAGE, TOOLS, NO_PARTS, UNKNOWN_PARTS}
+_MAX_PARTS_CHARACTERS = 64
 # Exports put these options into code and into a processor's files, so only known names with numbers are accepted.
 _OPTIONS = {"do_image_splitting", "image_seq_len", "max_pixels", "min_pixels", "size", "max_image_size"}
 _EDGES = {"shortest_edge", "longest_edge"}
 _MAX_OPTIONS_CHARACTERS = 256
-_NEWER_FIELDS = {"processor_options": "", "enable_thinking": False, "has_options": False}  # earlier releases lack them
+# Earlier releases lack these.
+_NEWER_FIELDS = {"processor_options": "", "enable_thinking": False, "has_options": False, "prompt_parts": ""}
 _DATE = re.compile(r"([0-9]{2} \w{3,9} [0-9]{4})?")
 
 
@@ -50,6 +59,12 @@ class Preprocessing:
     processor_options: str = ""  # JSON: the arguments that give a vision-language model's processor `image_size`
     enable_thinking: bool = False  # the chat template's variable of this name is set
     has_options: bool = False  # a question's options follow the prompt after an empty line, one per line: "A. text"
+    prompt_parts: str = ""  # which other parts prompts have, never their texts, as words with spaces; empty: unknown
+
+    @property
+    def parts(self) -> set[str]:
+        """The words of `prompt_parts`, without NO_PARTS."""
+        return set((self.prompt_parts or UNKNOWN_PARTS).split()) - {NO_PARTS}
 
     @property
     def template_variables(self) -> dict[str, str | bool]:
@@ -98,6 +113,7 @@ def check_preprocessing(found: Preprocessing) -> None:
         "prompt_template": len(found.prompt_template) <= MAX_TEMPLATE_CHARACTERS,
         "chat_date": _DATE.fullmatch(found.chat_date) is not None,
         "processor_options": _are_size_options(found.processor_options or "{}"),
+        "prompt_parts": found.parts <= _PROMPT_PARTS and len(found.prompt_parts) <= _MAX_PARTS_CHARACTERS,
         "image_mode": found.image_mode in ("", "L", "RGB"),
         "image_range": not levels or (len(levels) == 2 and -math.inf < levels[0] < levels[1] < math.inf),
     }
@@ -140,7 +156,8 @@ def prevailing(weighted: Sequence[tuple[Preprocessing, int]]) -> Preprocessing |
     lengths = Counter[int]()
     ranges = Counter[tuple[float, ...]]()
     for each, num_examples in weighted:
-        weights[replace(each, image_range=(), has_context=False, has_options=False, max_length=0)] += num_examples
+        shared = replace(each, image_range=(), has_context=False, has_options=False, max_length=0, prompt_parts="")
+        weights[shared] += num_examples
         lengths[each.max_length] += num_examples
         if each.image_range:
             ranges[each.image_range] += num_examples
@@ -152,4 +169,16 @@ def prevailing(weighted: Sequence[tuple[Preprocessing, int]]) -> Preprocessing |
         image_range=ranges.most_common(1)[0][0] if ranges else (),
         has_context=any(each.has_context for each, _ in weighted),
         has_options=any(each.has_options for each, _ in weighted),
+        prompt_parts=prompt_parts_of({part for each, _ in weighted for part in each.parts}),
     )
+
+
+def prompt_parts_of(parts: Collection[str]) -> str:
+    """Return the value of `Preprocessing.prompt_parts` that has these words."""
+    return "" if set(parts) == {UNKNOWN_PARTS} else " ".join(sorted(parts)) or NO_PARTS
+
+
+def parts_in_words(parts: Collection[str]) -> str:
+    """Name the known parts, as in "system messages and tools", or return ""."""
+    has_message = SITE_MESSAGE in parts or SYSTEM_MESSAGE in parts
+    return " and ".join(["system messages"] * has_message + ["tools"] * (TOOLS in parts))

@@ -57,6 +57,7 @@ _TEXT_PREPROCESSING = (
     "the preprocessing settings, which exports publish: maximum length, prompt format (with any context, options and "
     "reasoning mode), the full prompt template"
 )
+_PROMPT_PARTS = "whether prompts have a system message or tools, but not their texts"
 PREPROCESSING = (
     f"{_TEXT_PREPROCESSING}, image size, and the intensity range of images of more than 8 bits, which is measured from "
     "the images unless data.image_range is set, and whether it replaces DICOM windows"
@@ -102,7 +103,9 @@ def warn_of_listed_words(task: str, *, is_masked: bool, num_sites: int = 1, num_
 def describe_preprocessing(task: str) -> str:
     """Describe the preprocessing settings that the task has."""
     if task_spec(task).is_vision_language:
-        return f"{PREPROCESSING}; the options that give the model's processor that image size"
+        return f"{PREPROCESSING}; the options that give the model's processor that image size; {_PROMPT_PARTS}"
+    if task_spec(task).is_language_model:
+        return f"{_TEXT_PREPROCESSING}; {_PROMPT_PARTS}"
     is_text = task_spec(task).input in (Input.TEXT, Input.PROMPT) and task_spec(task).processor
     return _TEXT_PREPROCESSING if is_text else PREPROCESSING
 

@@ -49,6 +49,7 @@ _OMITTED_DEFAULTS = (
     ',"processor_options":""',
     ',"enable_thinking":false',
     ',"has_options":false',
+    ',"prompt_parts":""',
     ',"fallback_metric":""',
     ',"metric_name":""',  # of a gain
     ',"further":{}',

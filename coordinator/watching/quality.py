@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, STOPPED, VALID_JSON
+from raflora.common.reports.preprocessing import parts_in_words
 from raflora.common.reports.report import Estimate
 from raflora.common.telemetry.metric_names import BASELINES, LOSS, SCORES, WHOLE_ANSWERS
 from raflora.coordinator.federation.state import State
@@ -81,7 +82,7 @@ def quality_of(state: State, evaluated: MainScore, *, has_head: bool) -> Answer:
         return Answer("Too few test records to judge", (_source(state, score), advice), more=more)
     sites = site_scores(state, score)
     headline = _headline(score)
-    doubts = [*_doubts(score), *_worst_site(state, score, sites), *_caveats(state, score)]
+    doubts = [*_doubts(score), *_worst_site(state, score, sites), *_caveats(state, score), *_prompt_parts(state)]
     if score.chance is not None and _has_baseline_in_headline(score):
         headline += f", not clearly better than {_CONSTANT_ANSWER} ({_figure(score, score.chance)})"
     details = _starting_points(score), f"{_source(state, score)} {_interval(score)}", " ".join(doubts)
@@ -110,7 +111,7 @@ def plain_findings(state: State, score: MainScore) -> list[str]:
         return []
     direction = "" if score.rules.is_larger_better else "Lower is better."
     sites = _sites_at_chance(state, score, site_scores(state, score))
-    findings = (_success(score), *_doubts(score), *sites, *_caveats(state, score))
+    findings = (_success(score), *_doubts(score), *sites, *_caveats(state, score), *_prompt_parts(state))
     sentences = (_MEANINGS.get(score.rules.metric), direction, *findings)
     return [each for each in sentences if each and "`" not in each]
 
@@ -230,6 +231,12 @@ def _caveats(state: State, score: MainScore) -> Iterator[str]:
     elif state.known_rules.scores_answers and any(each.profile.scores_answers for each in state.clients.values()):
         is_pending = state.is_scoring or not state.has_finished
         yield "Generated answers are scored when training ends." if is_pending else "No generated answers were scored."
+
+
+def _prompt_parts(state: State) -> Iterator[str]:
+    used = [client.profile.preprocessing for client in state.clients.values() if client.profile.preprocessing]
+    if words := parts_in_words({part for each in used for part in each.parts}):
+        yield f"The score holds for prompts with the sites' {words}, which only a site's own export has."
 
 
 def _beside_word_overlap(state: State) -> Iterator[str]:

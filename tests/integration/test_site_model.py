@@ -21,6 +21,7 @@ from transformers import pipeline
 import raflora
 from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
+from raflora.cli.run.worker import _settings_in
 from raflora.cli.support.roles import settings_of
 from raflora.common.settings_paths import located_in_state
 from raflora.coordinator.config import CoordinatorConfig
@@ -212,6 +213,29 @@ def test_changed_sources_are_named_and_the_model_stays_until_its_successor_is_co
     assert json.loads(new["raflora.json"])["asked"]["system_message"] == "Hi."
     assert json.loads(new["raflora.json"])["answer_ends"] == json.loads(model["raflora.json"])["answer_ends"]
     assert new["notes.txt"] == b"approved"
+
+
+def test_again_trains_on_the_data_of_settings_that_are_elsewhere():
+    write_records("site/corrected.jsonl", range(20, 40))
+    settings = Path("site/a.toml").rename("worker.toml")
+    settings.write_text(settings.read_text().replace("train.jsonl", "corrected.jsonl"))
+    with chdir("site"):
+        _settings_in(Path("../worker.toml"), ())  # as the worker does at its start
+    assert "the training data" in as_json("personalize", "site/a")["changes"]
+    assert "worker.toml" in run("personalize", "site/a", "--again")[1]
+    assert json.loads(Path("site/a/home/sources.json").read_text())["settings"]["data"]["train"].endswith(
+        "corrected.jsonl"
+    )
+    for path in (settings, Path("site/a/settings-source.json")):
+        path.unlink()
+    assert "pass today's with --config" in run("personalize", "site/a", "--again", code=2)[1]
+
+
+def test_the_operators_export_says_that_it_lacks_the_system_message_and_tools():
+    warnings = as_json("export", "out", "--from", "site/fed/adapter", "--model", "site/models/base")["warnings"]
+    assert any("their system messages and tools, which this export lacks" in each for each in warnings)
+    assert "their system messages and tools" in Path("out/README.md").read_text()
+    assert "prompt_parts 'system_message tools'" in Path("site/a/egress.jsonl").read_text()
 
 
 def test_a_crash_between_the_renames_or_a_deleted_work_folder_leaves_a_model():

@@ -316,7 +316,7 @@ class JoinRequest(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., profile: _Optional[_Union[RankProfile, _Mapping]] = ..., base_model_digest: _Optional[str] = ..., spec: _Optional[_Union[AdapterSpec, _Mapping]] = ..., software_version: _Optional[str] = ..., takes_remainder: bool = ..., masks_updates: bool = ..., reading: _Optional[_Mapping[str, str]] = ..., trains_cores: bool = ..., trains_cores_beside: bool = ..., data: _Optional[_Union[DataSummary, _Mapping]] = ..., preprocessing: _Optional[_Union[Preprocessing, _Mapping]] = ..., follows_conventions: bool = ..., masks_cores: bool = ..., sums_reports: bool = ..., adds_noised_sums: bool = ..., knows_token_layers: bool = ...) -> None: ...
 
 class Preprocessing(_message.Message):
-    __slots__ = ("max_length", "text_pair", "prompt_format", "prompt_template", "has_context", "chat_date", "strips_eos", "image_size", "image_crop", "image_mode", "image_range", "replaces_windows", "processor_options", "enable_thinking", "has_options")
+    __slots__ = ("max_length", "text_pair", "prompt_format", "prompt_template", "has_context", "chat_date", "strips_eos", "image_size", "image_crop", "image_mode", "image_range", "replaces_windows", "processor_options", "enable_thinking", "has_options", "prompt_parts")
     MAX_LENGTH_FIELD_NUMBER: _ClassVar[int]
     TEXT_PAIR_FIELD_NUMBER: _ClassVar[int]
     PROMPT_FORMAT_FIELD_NUMBER: _ClassVar[int]
@@ -332,6 +332,7 @@ class Preprocessing(_message.Message):
     PROCESSOR_OPTIONS_FIELD_NUMBER: _ClassVar[int]
     ENABLE_THINKING_FIELD_NUMBER: _ClassVar[int]
     HAS_OPTIONS_FIELD_NUMBER: _ClassVar[int]
+    PROMPT_PARTS_FIELD_NUMBER: _ClassVar[int]
     max_length: int
     text_pair: bool
     prompt_format: str
@@ -347,7 +348,8 @@ class Preprocessing(_message.Message):
     processor_options: str
     enable_thinking: bool
     has_options: bool
-    def __init__(self, max_length: _Optional[int] = ..., text_pair: bool = ..., prompt_format: _Optional[str] = ..., prompt_template: _Optional[str] = ..., has_context: bool = ..., chat_date: _Optional[str] = ..., strips_eos: bool = ..., image_size: _Optional[int] = ..., image_crop: bool = ..., image_mode: _Optional[str] = ..., image_range: _Optional[_Iterable[float]] = ..., replaces_windows: bool = ..., processor_options: _Optional[str] = ..., enable_thinking: bool = ..., has_options: bool = ...) -> None: ...
+    prompt_parts: str
+    def __init__(self, max_length: _Optional[int] = ..., text_pair: bool = ..., prompt_format: _Optional[str] = ..., prompt_template: _Optional[str] = ..., has_context: bool = ..., chat_date: _Optional[str] = ..., strips_eos: bool = ..., image_size: _Optional[int] = ..., image_crop: bool = ..., image_mode: _Optional[str] = ..., image_range: _Optional[_Iterable[float]] = ..., replaces_windows: bool = ..., processor_options: _Optional[str] = ..., enable_thinking: bool = ..., has_options: bool = ..., prompt_parts: _Optional[str] = ...) -> None: ...
 
 class DataSummary(_message.Message):
     __slots__ = ("num_records", "class_counts", "test_class_counts", "lengths", "max_length", "num_truncated", "num_empty", "num_duplicates", "train_digest", "test_digest", "status")

@@ -11,7 +11,14 @@ from raflora.common.lora.statistics_file import MAX_WIDTH
 from raflora.common.modes import Protection
 from raflora.common.reports.counts import MAX_CLASSES, CountLimits, CountsStatus, class_names, explain_status
 from raflora.common.reports.data_summary import DataSummary, disclosed
-from raflora.common.reports.preprocessing import MAX_TEMPLATE_CHARACTERS, PLAIN_TEXT, Preprocessing
+from raflora.common.reports.preprocessing import (
+    MAX_TEMPLATE_CHARACTERS,
+    PLAIN_TEXT,
+    SITE_MESSAGE,
+    UNKNOWN_PARTS,
+    Preprocessing,
+    prompt_parts_of,
+)
 from raflora.common.reports.quantities import (
     ANSWER_SUMS,
     CLASS_COUNTS,
@@ -26,10 +33,12 @@ from raflora.common.tasks import Input, task_spec
 from raflora.worker import egress
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.config import SitePolicy, WorkerConfig
+from raflora.worker.prompting import PromptFormat
 from raflora.worker.trainer_protocol import Loaded
 
 SENDS_PREPROCESSING = "; preprocessing settings"  # marks a join in the egress log, so it must not change
 SENDS_RETENTION = "; offers retention counts"  # likewise
+_SENDS_PROMPT_PARTS = ", prompt_parts "  # likewise, among the preprocessing settings
 
 log = structlog.get_logger()
 
@@ -113,7 +122,7 @@ def offers_preprocessing(config: WorkerConfig, handshake: HandshakeResult) -> bo
 
 
 def preprocessing_to_send(
-    config: WorkerConfig, handshake: HandshakeResult, used: Preprocessing | None
+    config: WorkerConfig, handshake: HandshakeResult, used: Preprocessing | None, asked: PromptFormat | None = None
 ) -> Preprocessing | None:
     """Return the part of the site's preprocessing that may leave it. Reads the egress log."""
     if used is None or not offers_preprocessing(config, handshake):
@@ -125,12 +134,23 @@ def preprocessing_to_send(
             "this site withholds a report", why=f"data.prompt_template exceeds {MAX_TEMPLATE_CHARACTERS} characters"
         )
         return None
+    used = replace(used, prompt_parts=_prompt_parts(config, asked)) if asked else used
     is_measured = config.data.image_range is None
     # A measured range holds the exact extremes of the site's pixels, so it is a statistic of the data.
     may_describe = config.policy.may_send_metrics and offer_by_settings(config, handshake).summary is CountsStatus.SENT
     return (
         replace(used, image_range=()) if is_measured and (not may_describe or is_summing(config, handshake)) else used
     )
+
+
+def _prompt_parts(config: WorkerConfig, asked: PromptFormat) -> str:
+    """A site that joined without this report has not agreed to it. No noise would cover what the records have."""
+    joins = [entry["words"] for entry in egress.read_entries(config.state_dir)[0] if entry["kind"] == "join"]
+    if config.evaluator or (joins and not any(_SENDS_PROMPT_PARTS in words for words in joins)):
+        return ""
+    if config.policy.privacy is None:
+        return prompt_parts_of(asked.parts)
+    return " ".join([*asked.parts & {SITE_MESSAGE}, UNKNOWN_PARTS])
 
 
 def offers_retention(config: WorkerConfig, handshake: HandshakeResult) -> bool:

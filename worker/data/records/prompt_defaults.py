@@ -10,7 +10,7 @@ from raflora.worker.config import DataConfig
 from raflora.worker.data.records.conversations import Conversation, Instruction, PlainText, Record, read_record
 from raflora.worker.data.records.side_columns import side_values
 from raflora.worker.data.records.turns import SYSTEM, USER
-from raflora.worker.prompting import DEFAULT_NEW_TOKENS, PromptDefaults
+from raflora.worker.prompting import DEFAULT_NEW_TOKENS, VARYING_MESSAGES, VARYING_TOOLS, PromptDefaults
 from raflora.worker.readers.rows import Row
 
 _SHARED = 0.9  # of the records, so that a few irregular ones do not cost the others their default
@@ -61,7 +61,7 @@ class PromptTally:
 
     def defaults(self) -> PromptDefaults:
         """Return the defaults for later questions."""
-        parts = {"system messages": self._messages, "tools": self._tools}
+        parts = {VARYING_MESSAGES: self._messages, VARYING_TOOLS: self._tools}
         return PromptDefaults(
             system_message=self._messages.shared,
             tools=tuple(json.loads(self._tools.shared or "[]")),
