@@ -86,7 +86,7 @@ test-deepspeed: $(DEEPSPEED)  ## the DeepSpeed ZeRO-3 tests, with DeepSpeed in i
 	PYTHONPATH=$(CURDIR)/$(DEEPSPEED) $(BIN)/python -m pytest -n 0 tests/unit/test_zero3.py tests/integration/test_group_launch_files.py
 
 # Emulates CUDA tensors in main memory: values are real, and mixing devices or filling a GPU raises an error.
-test-stand-in-gpu: setup  ## tests/gpu on two emulated GPUs (needs g++), about ten minutes
+test-stand-in-gpu: setup  ## tests/gpu on two emulated GPUs (needs g++), about fifteen minutes
 	$(BIN)/python tests/stand_in_gpu/build.py
 	memory=$$(mktemp) && trap "rm -f $$memory" EXIT && STAND_IN_MEMORY=$$memory STAND_IN_GPUS=16000,8000 OMP_NUM_THREADS=1 \
 	  PYTHONPATH=$(CURDIR)/tests/stand_in_gpu/site $(BIN)/python -m pytest -n 0 -m gpu tests/gpu $(PYTEST)

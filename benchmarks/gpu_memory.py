@@ -1,15 +1,15 @@
 """Measure the GPU memory of QLoRA at each level of offloading: `make bench-memory`.
 
 The worker's own code takes a step on the emulated GPU of tests/stand_in_gpu: Llama's layer shapes and vocabulary, 4
-bits, gradient checkpointing, micro-batches of 1,024 tokens, and rank 64 of 64 with its core matrices. The weights are
-zeros and matrix products are skipped, so this measures sizes and no times.
+bits, gradient checkpointing, micro-batches of 1,024 tokens, rank 64 of 64 with its core matrices, and replay. The
+weights are zeros and matrix products are skipped, so this measures sizes and no times.
 
 Each model is measured with a few blocks, and extended in a straight line to all of them.
 
 memory    the peak of the live tensors, from loading on, plus what `raflora plan` counts for CUDA itself
 planned   the same figure from `raflora plan`; the exit status is 1 if the two differ by more than 10 %
 host      the main memory that `raflora plan` names; the emulation cannot measure it
-bus       the bytes copied to and from the GPU in an optimizer step of one example
+bus       the bytes copied to and from the GPU in an optimizer step of one example, without replay
 """
 
 import argparse
@@ -38,7 +38,7 @@ from raflora.common.settings import disable_native_jit
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.offloading import OFFLOADS, Offload
-from raflora.worker.trainer.dry_run import longest_example, put_adapter
+from raflora.worker.trainer.dry_run import longest_conversations, longest_example, put_adapter
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.out_of_memory import free_memory
 from raflora.worker.trainer.quiet import silence_libraries
@@ -158,13 +158,14 @@ def _measured(folder: Path, offload: Offload, given: argparse.Namespace) -> tupl
     collator = model.task.prepare(folder, model.base, (), DataConfig(max_length=given.tokens)).collator
     put_adapter(model, given.rank, has_extra_core=True)
     copied = []  # after the first example, and after the second and the optimizer
-    examples = [longest_example(model, given.tokens)] * PLAN.batch_size
+    text = longest_example(model, given.tokens)
 
     def note(*_: object) -> None:
         copied.append(sum(gpu.bus_bytes()))
 
-    train(model, examples, PLAN, collator=collator, report=note, options=TrainingOptions(memory_batch=1))
-    return torch.cuda.max_memory_reserved() + FRAMEWORK_BYTES, copied[-1] - copied[0]
+    options = TrainingOptions(memory_batch=1, replay=longest_conversations(text))
+    train(model, [text] * PLAN.batch_size, PLAN, collator=collator, report=note, options=options)
+    return torch.cuda.max_memory_reserved() + FRAMEWORK_BYTES, copied[1] - copied[0]
 
 
 def _planned(folder: Path, offload: Offload, given: argparse.Namespace) -> tuple[int, int]:

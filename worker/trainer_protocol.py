@@ -222,6 +222,10 @@ class DryRun:
     lora_dropout: float = 0.0
     frozen_ranks: int = 0  # ranks above lora_rank that take part in the computation but are not trained
     uses_adapter_muon: bool = False  # as in TrainingPlan
+    batch_size: int = 0  # which a step accumulates from micro-batches; 0: one micro-batch
+    uses_replay: bool = False  # as in TrainingPlan
+    may_end_early: bool = False  # once a step is so slow that its time is reliable
+    may_estimate: bool = False  # a CPU may scale up one short step of a large model
 
 
 @dataclass(frozen=True)
@@ -353,14 +357,16 @@ class DryRunDone:
     """Answer to DryRun."""
 
     peak_bytes: int  # peak memory use
-    seconds_per_step: float
+    seconds_per_step: float  # per micro-batch, with its share of the optimizer's step and of replay
     base_model_digest: str
     largest_rank: int  # the maximum rank that the dimensions of the adapted layers allow
     device: str
     memory_bytes: int  # total memory of the device
     per_rank: int = 0  # LoRA parameters
     host_bytes: int = 0  # the peak of the trainer's main memory, if it offloads
-    host_memory_bytes: int = 0  # the machine's total
+    host_memory_bytes: int = 0  # the machine's total, or the container's limit
+    usable_bytes: int = 0  # what torch may hold of `memory_bytes`; 0: all
+    example_bytes: int = 0  # of an estimate: the most that a further example adds to the peak; 0: this is measured
 
 
 @dataclass(frozen=True)

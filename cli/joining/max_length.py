@@ -84,6 +84,8 @@ def _fits(length: int, survey: LengthSurvey, config: WorkerConfig, handshake: Ha
         uses_adapter_muon=handshake.uses_adapter_muon and not config.personalizes_with_adamw(handshake.model.task),
         is_private=config.policy.privacy is not None,
         offload=config.model.offload,
+        uses_replay=handshake.uses_replay,
+        is_cpu=is_cpu,
     )
     spec = AdapterSpec(tuple(ModuleShape(f"layer{n:06}", *sides) for n, sides in enumerate(survey.modules)))
     found = footprint_of(spec, config.rank or _USUAL_RANK, BaseFacts.from_json(survey.base, config.model.path), step)

@@ -32,12 +32,15 @@ _NORM_BYTES = 2 * FLOAT32_BYTES
 _USUAL_ROWS = 13  # per hidden unit
 _FEWEST_ROWS = 10  # this and the next are for mixtures of experts
 _MOST_ROWS = 32
-_LOGITS_BYTES = 3 * FLOAT32_BYTES  # per token and vocabulary entry: the log-softmax, its gradient and the logits'
+_LOSS_COPIES = 3  # of whole logits: the log-softmax, its gradient and the logits'
 TILE_WORDS = 4096  # the width of the worker's tile of logits
 _TILE_BYTES = 14  # an allowance per entry
 _TILE_TOKENS = 4096  # its largest height
-# The float32 logits held at once. Above this limit (its own MAX_LOGITS_BYTES), the worker computes them in tiles.
+# The float32 logits that a CPU holds at once, and those of a GPU's replay. The worker has the same two constants.
 MAX_LOGITS_BYTES = 256 << 20
+GPU_TILE_BYTES = 16 << 20
+_REPLAY_COPIES = 5
+_REPLAY_TOKENS = 160  # of a conversation's answers, at most
 
 
 @dataclass(frozen=True)
@@ -82,6 +85,8 @@ class StepSetting:
     is_private: bool = False  # gradients are computed per example
     uses_adapter_muon: bool = False  # it has one moment in place of two, except with `is_private`
     offload: str = "none"  # as in the worker's settings
+    uses_replay: bool = False
+    is_cpu: bool = False
 
     @property
     def trained_parts(self) -> TrainedParts:
@@ -235,7 +240,11 @@ def _adapted_bytes(spec: AdapterSpec, rank: int, setting: StepSetting) -> int:
 
 
 def _logits_bytes(tokens: int, base: BaseFacts, setting: StepSetting) -> int:
-    if setting.is_private or FLOAT32_BYTES * tokens * base.vocabulary > MAX_LOGITS_BYTES:
-        word_bytes = _TILE_BYTES * min(tokens, _TILE_TOKENS) + FLOAT32_BYTES * base.hidden_size  # logits and weights
-        return word_bytes * min(base.vocabulary, TILE_WORDS)
-    return _LOGITS_BYTES * tokens * base.vocabulary
+    """Return the most that the head takes for this many tokens or fewer, in training or in replay."""
+    word_bytes = _TILE_BYTES * min(tokens, _TILE_TOKENS) + FLOAT32_BYTES * base.hidden_size  # logits and weights
+    tile = word_bytes * min(base.vocabulary, TILE_WORDS)
+    row_bytes = FLOAT32_BYTES * base.vocabulary
+    whole = _LOSS_COPIES * min(MAX_LOGITS_BYTES, tokens * row_bytes) * setting.is_cpu
+    replayed = min(tokens, _REPLAY_TOKENS * min(2, setting.micro_batch)) * setting.uses_replay
+    replay = _REPLAY_COPIES * min(MAX_LOGITS_BYTES if setting.is_cpu else GPU_TILE_BYTES, replayed * row_bytes)
+    return max(tile, whole, replay)

@@ -6,9 +6,13 @@ from typing import Any
 from raflora.cli.planning.cost import PlanInputs, footprint_at
 from raflora.cli.planning.footprint import FRAMEWORK_BYTES, Footprint
 from raflora.common.text.formatting import human_bytes
-from raflora.worker.agent.profiling.choice import MemorySetting, best_setting, next_setting
+from raflora.worker.agent.profiling.choice import MemorySetting, Trial, best_setting, next_setting
 from raflora.worker.agent.profiling.proposal import default_levels
 from raflora.worker.offloading import cost_of
+
+# The time of a step at each level of offloading, as far as the order of the choices needs it. The probe measures it.
+_ASSUMED_SECONDS = {"optimizer": 1.5, "blocks": 3.0}
+_UNQUANTIZED_BLOCKS_SECONDS = 9.0
 
 
 @dataclass(frozen=True)
@@ -62,14 +66,20 @@ def choose_for_gpu(inputs: PlanInputs, gpu: Gpu) -> GpuChoice:
     levels = (global_rank,) if inputs.setting.trains_core else inputs.config.ranks.levels or default_levels(global_rank)
     # The probe limits what torch reserves, which does not include the CUDA context.
     limit = min(gpu.memory_bytes, inputs.config.ranks.memory_share * gpu.memory_bytes + FRAMEWORK_BYTES)
-    ranks: dict[MemorySetting, int] = {}
-    while setting := next_setting(gpu.settings, ranks, max(levels)):
+    trials: dict[MemorySetting, Trial] = {}
+    while setting := next_setting(gpu.settings, trials, max(levels)):
         fitting = (rank for rank in levels if _footprint(inputs, rank, setting).total_bytes <= limit)
-        ranks[setting] = max(fitting, default=0)
-    if best := best_setting(ranks):
-        return GpuChoice(gpu, ranks[best], best, _footprint(inputs, ranks[best], best))
-    smallest = (GpuChoice(gpu, 0, each, _footprint(inputs, min(levels), each)) for each in ranks)
+        trials[setting] = Trial(max(fitting, default=0), _assumed_seconds(setting))
+    if best := best_setting(trials):
+        return GpuChoice(gpu, trials[best].rank, best, _footprint(inputs, trials[best].rank, best))
+    smallest = (GpuChoice(gpu, 0, each, _footprint(inputs, min(levels), each)) for each in trials)
     return min(smallest, key=lambda each: each.footprint.total_bytes)
+
+
+def _assumed_seconds(setting: MemorySetting) -> float:
+    if setting.offload == "blocks" and setting.quantization == "none":
+        return _UNQUANTIZED_BLOCKS_SECONDS
+    return _ASSUMED_SECONDS.get(setting.offload, 1.0)
 
 
 def _footprint(inputs: PlanInputs, rank: int, setting: MemorySetting) -> Footprint:

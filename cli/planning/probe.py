@@ -32,6 +32,7 @@ from raflora.worker.agent.profiling.proposal import (
     SearchSpace,
     default_levels,
     propose,
+    usable_share,
 )
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
@@ -59,7 +60,7 @@ class ProbeOptions:
     memory_share: PositiveFloat | None = None
     """The fraction of device memory that a step may use. Default: the operator's ranks.memory_share."""
     steps: int = 5
-    """Training steps per measurement. The first two are warm-up steps."""
+    """Training steps per measurement. The first two are warm-up steps. Slow steps are not repeated."""
 
 
 async def probe(
@@ -218,7 +219,10 @@ async def run_measurements(context: ProbeContext, space: SearchSpace, screen: Pr
         extra_core_rank=context.handshake.extra_core_rank,
     )
 
+    attempts: list[Attempt] = []
+
     async def measure(attempt: Attempt) -> DryRunDone:
+        attempts.append(attempt)
         chosen = attempt.model_dump(include={"quantization", "gradient_checkpointing", "offload"})
         tried = settings.model_copy(update={"model": settings.model.model_copy(update=chosen), "log_level": "warning"})
         request = DryRun(
@@ -230,6 +234,10 @@ async def run_measurements(context: ProbeContext, space: SearchSpace, screen: Pr
             context.handshake.lora_dropout,
             frozen_ranks=model.global_rank - attempt.lora_rank if context.handshake.gives_whole_adapter else 0,
             uses_adapter_muon=context.handshake.uses_adapter_muon,
+            batch_size=space.batch_size,
+            uses_replay=context.handshake.uses_replay,
+            may_end_early=True,
+            may_estimate=len(attempts) == 1,
         )
         screen.begun(attempt)
         try:
@@ -284,7 +292,7 @@ def _save_probe(
         memory_batch=settings.batch_size,
         device=answer.machine.device,
         memory_bytes=answer.machine.memory_bytes,
-        memory_share=space.memory_share,
+        memory_share=usable_share(answer.machine, space.memory_share),
         trains_core=handshake.trains_core,
         uses_adapter_muon=handshake.uses_adapter_muon and not settings.personalizes_with_adamw(handshake.model.task),
         is_private=settings.policy.privacy is not None,

@@ -90,7 +90,8 @@ class ProbeScreen(LiveScreen):
     def measured(self, attempt: Attempt, done: DryRunDone) -> None:
         """Print a measurement's peak memory and speed."""
         speed = attempt.micro_batch / done.seconds_per_step
-        self._print(f"{name_of(attempt)}: {human_bytes(done.peak_bytes)}, {speed:.3g} examples/s")
+        about = "about " if done.example_bytes else ""
+        self._print(f"{name_of(attempt)}: {about}{human_bytes(done.peak_bytes)}, {speed:.3g} examples/s")
 
     def failed(self, attempt: Attempt, why: str) -> None:
         """Print the reason for a failed measurement."""
@@ -190,6 +191,8 @@ def _advice(found: ProbeReport) -> Iterator[str]:
     else:
         more = f" plus {human_bytes(proposal.line.bytes_per_rank)} per rank{deviation}"
     yield f"proposal: {name_of(proposal)}; {human_bytes(proposal.line.base_bytes)}{more}"
+    if len(compared := found.answer.compared) > 1:
+        yield "compared: " + "; ".join(f"{name_of(m)}: {m.examples_per_second:.3g} examples/s" for m in compared)
     if proposal.offload != "none":
         host_bytes = max(m.host_bytes for m in measured_like(proposal, found.answer.measurements))
         yield f"offloading: {cost_of(proposal.offload)}; the trainer used {human_bytes(host_bytes)} of main memory"
@@ -210,8 +213,8 @@ def _is_noise(found: ProbeReport, proposal: Proposal) -> bool:
     """Return whether the memory growth across all measured ranks is within the error of the linear fit."""
     line = proposal.line
     ranks = [m.lora_rank for m in measured_like(proposal, found.answer.measurements)]
-    grown = line.bytes_per_rank * (max(ranks) - min(ranks)) if ranks else 0
-    return grown <= line.deviation * line.peak_bytes(max(ranks, default=0))
+    span = max(ranks, default=0) - min(ranks, default=0) or proposal.lora_rank  # one rank: its slope is predicted
+    return line.bytes_per_rank * span <= line.deviation * line.peak_bytes(max(ranks, default=0))
 
 
 def _to_set(settings: WorkerConfig, proposal: Proposal) -> Iterator[str]:

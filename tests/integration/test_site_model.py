@@ -231,9 +231,11 @@ def test_again_trains_on_the_data_of_settings_that_are_elsewhere():
     assert "pass today's with --config" in run("personalize", "site/a", "--again", code=2)[1]
 
 
-def test_the_operators_export_says_that_it_lacks_the_system_message_and_tools():
-    warnings = as_json("export", "out", "--from", "site/fed/adapter", "--model", "site/models/base")["warnings"]
-    assert any("their system messages and tools, which this export lacks" in each for each in warnings)
+async def test_the_operators_export_says_that_the_score_needs_the_system_message_and_tools():
+    operator = "--identity", "site/fed/operator"
+    async with coordinator("site/fed"):
+        export = await asyncio.to_thread(as_json, "export", "out", *operator)
+    assert any("their system messages and tools, which this export lacks" in each for each in export["warnings"])
     assert "their system messages and tools" in Path("out/README.md").read_text()
     assert "prompt_parts 'system_message tools'" in Path("site/a/egress.jsonl").read_text()
 

@@ -16,6 +16,7 @@ from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer.dry_run import DryRunSetup, load_dry_run_setup, longest_example, measure
 from raflora.worker.trainer.model.adapter import read_adapter
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
+from raflora.worker.trainer.tasks.language import language_trainer
 from raflora.worker.trainer_protocol import (
     DryRun,
     DryRunDone,
@@ -161,9 +162,42 @@ def test_nothing_is_learned_and_every_step_is_reported(wide: DryRunSetup) -> Non
 
 
 def test_the_time_of_a_step_is_the_median_after_the_warm_up(wide: DryRunSetup, monkeypatch: pytest.MonkeyPatch) -> None:
-    ends = iter((7.0, 107.0, 108.0, 110.0, 113.0))  # the second step takes 100 s, then 1, 2 and 3
+    ends = iter((0.0, 1.0, 7.0, 107.0, 108.0, 110.0, 113.0))  # the second step takes 100 s, then 1, 2 and 3
     monkeypatch.setattr(dry_run, "time", SimpleNamespace(perf_counter=lambda: next(ends)))
     assert measure(wide, run(FEATURES_ORDER, 4, steps=5), ignore).seconds == 2.0
+
+
+def test_a_slow_step_is_not_repeated(wide: DryRunSetup, monkeypatch: pytest.MonkeyPatch) -> None:
+    ends = iter((0.0, 1.0, 1.25, 4.25))
+    monkeypatch.setattr(dry_run, "time", SimpleNamespace(perf_counter=lambda: next(ends)))
+    assert measure(wide, replace(run(FEATURES_ORDER, 4, steps=5), may_end_early=True), ignore).seconds == 3.0
+
+
+def test_a_cpu_estimates_a_large_model_from_one_short_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    setup = bench_of(tiny_llama(tmp_path, longest=256), LLAMA_ORDER, max_length=256)
+    request = replace(run(LLAMA_ORDER, 2, micro_batch=1), may_estimate=True)
+    assert measure(setup, request, ignore).example_bytes == 0
+    monkeypatch.setattr(dry_run, "_ESTIMATED_PARAMETERS", setup.model.base.num_parameters())
+    shapes = []
+    setup.model.base.get_input_embeddings().register_forward_pre_hook(lambda _, given: shapes.append(given[0].shape))
+    assert measure(setup, request, ignore).example_bytes > 0
+    assert shapes == [(1, 64)]
+
+
+@pytest.mark.parametrize(
+    ("max_logits_bytes", "uses_replay", "copies"), [(MIB, False, 0), (MIB, True, 2), (99, False, 3)]
+)
+def test_a_cpu_leaves_room_for_the_whole_logits_of_shorter_texts_and_of_replay(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_logits_bytes: int, uses_replay: bool, copies: int
+) -> None:
+    (tmp_path / "status").write_text("VmHWM: 1024 kB")
+    monkeypatch.setattr(dry_run, "_STATUS", tmp_path / "status")
+    for module in (dry_run, language_trainer):
+        monkeypatch.setattr(module, "MAX_LOGITS_BYTES", max_logits_bytes)
+    setup = bench_of(tiny_llama(tmp_path, longest=256), LLAMA_ORDER)
+    logits_bytes = min(max_logits_bytes, 4 * 2 * 12 * setup.model.base.config.vocab_size)
+    found = measure(setup, replace(run(LLAMA_ORDER, 2), uses_replay=uses_replay), ignore)
+    assert found.peak_bytes == MIB + copies * logits_bytes
 
 
 def test_with_a_privacy_budget_the_steps_use_dp_sgd(tmp_path: Path) -> None:
@@ -173,7 +207,7 @@ def test_with_a_privacy_budget_the_steps_use_dp_sgd(tmp_path: Path) -> None:
     order = replace(VIT_ORDER, modules_to_save=("classifier", "layernorm"))
     assert measure(bench_of(tmp_path, order), run(order, 2), ignore).seconds > 0
     with pytest.raises(NotPrivate, match="is a LayerNorm"):
-        bench_of(tmp_path, order, policy=policy)
+        measure(bench_of(tmp_path, order, policy=policy), run(order, 2), ignore)
 
 
 def test_steps_that_are_all_warm_up_are_refused(wide: DryRunSetup) -> None:

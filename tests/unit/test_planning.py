@@ -3,6 +3,7 @@
 import inspect
 import math
 from dataclasses import replace
+from importlib import import_module
 from typing import Any
 
 import pytest
@@ -21,6 +22,7 @@ from raflora.cli.planning.cost import (
 )
 from raflora.cli.planning.footprint import (
     FRAMEWORK_BYTES,
+    GPU_TILE_BYTES,
     MAX_LOGITS_BYTES,
     TILE_WORDS,
     BaseFacts,
@@ -223,17 +225,37 @@ def logits_bytes(micro_batch: int, **changes: Any) -> int:
     )
 
 
-def test_logits_memory_grows_until_the_logits_are_tiled() -> None:
-    # 512 tokens of 128,256 words are 250.5 MiB in float32: held at once, unlike those of two examples.
-    assert logits_bytes(1) == 12 * 512 * LLAMA.vocabulary
-    assert logits_bytes(2) < logits_bytes(8) == logits_bytes(64) == logits_bytes(2, tokens=4096) == (224 + 48) << 20
+def test_logits_memory_grows_up_to_the_height_of_a_tile() -> None:
+    assert (
+        logits_bytes(1)
+        < logits_bytes(2)
+        < logits_bytes(8)
+        == logits_bytes(64)
+        == logits_bytes(2, tokens=4096)
+        == (224 + 48) << 20
+    )
 
 
 @pytest.mark.torch
 def test_the_trainer_makes_logits_in_tiles_above_the_same_size() -> None:
     language_trainer = pytest.importorskip("raflora.worker.trainer.tasks.language.language_trainer")
     assert (language_trainer.MAX_LOGITS_BYTES, language_trainer.TILE_WORDS) == (MAX_LOGITS_BYTES, TILE_WORDS)
+    assert import_module("raflora.worker.trainer.tasks.language.logit_tiles").GPU_TILE_BYTES == GPU_TILE_BYTES
     assert "_CHUNKED_LOGPROB_CHUNK_SIZE" in inspect.getsource(language_trainer.trl_utils.add_fused_lm_head)
+
+
+@pytest.mark.parametrize(
+    ("is_cpu", "uses_replay", "mebibytes"), [(False, True, 5 * 16), (True, False, 3 * 256), (True, True, 3 * 256)]
+)
+def test_the_logits_of_replay_and_of_a_cpus_shorter_texts_count(
+    is_cpu: bool, uses_replay: bool, mebibytes: int
+) -> None:
+    base = replace(LLAMA, hidden_size=64)
+    plain = StepSetting(1, 1024, is_cpu=is_cpu, uses_replay=uses_replay)
+    with_head, without = (
+        footprint_of(SMALL, 4, base, each).activation_bytes for each in (replace(plain, is_language_model=True), plain)
+    )
+    assert with_head - without == mebibytes << 20
 
 
 def test_what_checkpointing_keeps_is_counted_by_hand() -> None:

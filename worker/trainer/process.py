@@ -91,10 +91,10 @@ if TYPE_CHECKING:
     from raflora.worker.data.site_records import SiteRecords
     from raflora.worker.trainer.checkpoint_files import CheckpointFiles
     from raflora.worker.trainer.distributed.group import Group
-    from raflora.worker.trainer.dry_run import DryRunSetup
     from raflora.worker.trainer.general_chat import GeneralChat
     from raflora.worker.trainer.measuring.retention import RetentionCheck
     from raflora.worker.trainer.model.adapter import AdaptedModel
+    from raflora.worker.trainer.probed_model import ProbedModel
     from raflora.worker.trainer.replay_step import Conversations
     from raflora.worker.trainer.slice_training import SliceTask
     from raflora.worker.trainer.tasks.task import Preparation
@@ -188,7 +188,7 @@ class _Trainer:
         self._stopping = stopping
         self._group = group  # None for single-process training
         self._session: _Session | None = None
-        self._dry_run_setup: tuple[str, ModelOrder, DryRunSetup] | None = None  # its settings, model request and model
+        self._probed: ProbedModel | None = None
 
     def answer(self, line: bytes) -> Answer:
         """Handle a request and return its final answer, or Failed on any error. Progress is reported meanwhile."""
@@ -385,7 +385,7 @@ class _Trainer:
         """Release the loaded model and data, and apply these settings."""
         if self._session is not None:
             gc.unfreeze()  # otherwise only a fork server's imports are frozen, and scanning them copies its memory
-        self._session = self._dry_run_setup = None
+        self._session = self._probed = None
         if self._group is not None:
             self._group.accompany = None  # this closure references the model
         free_memory()
@@ -395,12 +395,16 @@ class _Trainer:
         return config
 
     def _dry_run(self, request: DryRun) -> DryRunDone:
-        from raflora.worker.trainer.dry_run import load_dry_run_setup, measure  # noqa: PLC0415
-
-        if self._dry_run_setup is None or self._dry_run_setup[:2] != (request.config_json, request.order):
-            config = self._reset(request.config_json)
-            self._dry_run_setup = request.config_json, request.order, load_dry_run_setup(config, request.order)
-        setup = self._dry_run_setup[2]
+        if self._probed is None:
+            self._reset(request.config_json)
+        with paused_collection():
+            from raflora.worker.trainer.accelerator import usable_bytes  # noqa: PLC0415
+            from raflora.worker.trainer.dry_run import measure  # noqa: PLC0415
+            from raflora.worker.trainer.probed_model import ProbedModel  # noqa: PLC0415
+        if self._probed is None:
+            gc.freeze()  # every measurement collects garbage, which need not scan the libraries
+            self._probed = ProbedModel()
+        setup = self._probed.setup_for(_config_from(request.config_json), request.order)
         step = measure(setup, request, Progress(self._say, "measuring", self._stopping))
         return DryRunDone(
             peak_bytes=step.peak_bytes,
@@ -412,6 +416,8 @@ class _Trainer:
             per_rank=setup.model.spec.per_rank,
             host_bytes=step.host_bytes,
             host_memory_bytes=host_memory_bytes(),
+            usable_bytes=usable_bytes(setup.model.device) or 0,
+            example_bytes=step.example_bytes,
         )
 
     def _train(self, request: Train) -> Trained:
@@ -824,11 +830,12 @@ def _tried_for_privacy(config: WorkerConfig, model: "AdaptedModel", order: Model
 def _digest_cache(config: WorkerConfig) -> Path | None:
     """Return the file that remembers the base model's digest, if the worker may have to load the model in each turn."""
     from raflora.worker.trainer.model.base_model import device_of  # noqa: PLC0415
+    from raflora.worker.trainer.model.digest_cache import DIGEST_FILE  # noqa: PLC0415
 
     takes_turns = config.turns.wait == "always" or (
         config.turns.wait == "gpu" and device_of(config.model).type == "cuda"
     )
-    return config.state_dir / "base-model-digest.json" if takes_turns else None
+    return config.state_dir / DIGEST_FILE if takes_turns else None
 
 
 def _reason_of(error: Exception) -> str:

@@ -2,14 +2,15 @@
 
 The measuring function is an argument, so this module does not access devices, processes or files.
 
-Each setting is tried with one example at a time, in the order of choice.py. The micro-batch then grows while it fits.
+Each setting is tried with one example at a time, in the order of choice.py. The micro-batch then grows while it fits,
+which gives the setting's time. No setting is returned to, since its model may have to be loaded and quantized again.
 """
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from raflora.common.errors import ConfigError, RafloraError
-from raflora.worker.agent.profiling.choice import MemorySetting, best_setting, next_setting, settings_by_cost
+from raflora.worker.agent.profiling.choice import MemorySetting, Trial, best_setting, next_setting, settings_by_cost
 from raflora.worker.agent.profiling.measurement import (
     Attempt,
     Failure,
@@ -26,7 +27,9 @@ from raflora.worker.trainer_protocol import DryRunDone
 MAX_LEVELS = 16
 _DEFAULT_LEVELS = 5
 _HOST_SHARE = 0.8  # of main memory, for an offloading trainer; the agent and the system need the rest
-_SLOW_SECONDS = 0.5  # per example; a CPU would then measure the larger micro-batches for minutes
+_RANK_BYTES = 24  # per LoRA parameter, at most: itself, its gradient, two moments, and a step's copies
+_EXAMPLE_GRADIENT_BYTES = 4  # per LoRA parameter and example, with DP-SGD
+_AMPLE = 1.5  # times the predicted growth must fit
 # Failure reasons that mean the configuration was too large. Any other reason means that it cannot run at all.
 _SHORT_OF_MEMORY = frozenset({"out_of_memory", "trainer_died"})
 
@@ -66,6 +69,7 @@ class SearchResult:
     measurements: tuple[Measurement, ...]
     failures: tuple[Failure, ...]
     proposal: Proposal | None  # None: nothing fits
+    compared: tuple[Measurement, ...] = ()  # the best of each setting that reached the proposed rank
 
 
 async def propose(space: SearchSpace, measure: Measure) -> SearchResult:
@@ -75,15 +79,21 @@ async def propose(space: SearchSpace, measure: Measure) -> SearchResult:
     layers are too narrow for every rank level.
     """
     search = _Search(space, measure)
-    ranks: dict[MemorySetting, int] = {}
-    while setting := next_setting(search.settings, ranks, search.levels[-1]):
-        ranks[setting] = await search.largest_rank(setting)
-    proposal = None
-    if best := best_setting(ranks):
-        rank = ranks[best]
-        proposal = await search.predicted_proposal(best, rank)
-        proposal = proposal or await search.proposal(best, rank, await search.largest_micro_batch(best, rank))
-    return SearchResult(search.first, search.levels, tuple(search.measurements), tuple(search.failures), proposal)
+    proposal = await search.predicted_proposal()
+    trials: dict[MemorySetting, Trial] = {}
+    while not proposal and (setting := next_setting(search.settings, trials, search.levels[-1])):
+        trials[setting] = await search.trial(setting, at_least=max([1, *(each.rank for each in trials.values())]))
+    compared: tuple[Measurement, ...] = ()
+    if best := best_setting(trials):
+        compared = tuple(each for each in search.fastest.values() if each.lora_rank == trials[best].rank)
+        proposal = await search.proposal(best, is_loaded=best == next(reversed(trials)))
+    found = tuple(search.measurements)
+    return SearchResult(search.first, search.levels, found, tuple(search.failures), proposal, compared)
+
+
+def usable_share(machine: DryRunDone, memory_share: float) -> float:
+    """Return the share of a device that a step may use. Where torch gets only the free memory, so does the reserve."""
+    return memory_share * min(1.0, (machine.usable_bytes or machine.memory_bytes) / machine.memory_bytes)
 
 
 def default_levels(global_rank: int) -> tuple[int, ...]:
@@ -106,6 +116,7 @@ class _Search:
     measure: Measure
     measurements: list[Measurement] = field(default_factory=list)
     failures: list[Failure] = field(default_factory=list)
+    fastest: dict[MemorySetting, Measurement] = field(default_factory=dict)  # at each one's rank and micro-batch
     first: DryRunDone | None = None
     shares_memory: bool = False  # the trainer has said that offloading frees nothing here
 
@@ -127,6 +138,20 @@ class _Search:
             raise ConfigError(f"levels {list(levels)}: the adapted layers take at most rank {self.first.largest_rank}")
         return wide_enough
 
+    @property
+    def sizes(self) -> tuple[int, ...]:
+        """The micro-batch sizes, in ascending order."""
+        return micro_batches(self.space.batch_size, self.space.memory_batch)
+
+    async def trial(self, setting: MemorySetting, *, at_least: int) -> Trial:
+        """Return what a setting reaches. Below the rank `at_least`, it cannot win, and is not timed."""
+        rank = await self.largest_rank(setting)
+        if rank < at_least:
+            return Trial(rank)
+        taken = self.fastest[setting] = await self.largest_micro_batch(setting, rank)
+        is_gpu = self.first is not None and self.first.device != "cpu"  # a CPU gains little from a larger micro-batch
+        return Trial(rank, 1 / taken.examples_per_second, is_gpu and taken.micro_batch < self.sizes[-1])
+
     async def largest_rank(self, setting: MemorySetting) -> int:
         """Return the largest rank level that fits with a micro-batch of 1, or 0 if none does."""
         if not self.fits(await self.taken(setting.at(self.levels[0], 1))):
@@ -142,10 +167,10 @@ class _Search:
                 line = fit_memory(self.alike(setting.at(level, 1)))
         return self.levels[0]
 
-    async def largest_micro_batch(self, setting: MemorySetting, rank: int) -> int:
-        """Return the largest micro-batch size that fits at this rank."""
+    async def largest_micro_batch(self, setting: MemorySetting, rank: int) -> Measurement:
+        """Return the measurement of the largest micro-batch that fits at this rank, at which one example does."""
         before: list[Measurement] = []
-        for size in micro_batches(self.space.batch_size, self.space.memory_batch):
+        for size in self.sizes:
             if len(before) > 1:
                 # Activation memory grows linearly with the micro-batch size.
                 smaller, small = before[-2:]
@@ -156,45 +181,39 @@ class _Search:
             if taken is None or not self.fits(taken):
                 break
             before.append(taken)
-        return before[-1].micro_batch if before else 1
+        return before[-1]
 
-    async def predicted_proposal(self, setting: MemorySetting, rank: int) -> Proposal | None:
-        """On a slow CPU, propose the largest micro-batch unmeasured, if twice its predicted activations would fit."""
-        size = micro_batches(self.space.batch_size, self.space.memory_batch)[-1]
-        one = await self.taken(setting.at(rank, 1))
-        is_cpu = self.first is not None and self.first.device == "cpu"
-        if not is_cpu or size <= 2 or one is None or one.seconds_per_step < _SLOW_SECONDS or len(self.alike(one)) < 2:
+    async def predicted_proposal(self) -> Proposal | None:
+        """Make the first dry run. If a CPU estimates it, and memory is ample, propose the largest of everything."""
+        setting = self.settings[0]
+        one = await self.taken(setting.at(self.levels[0], 1))
+        if one is None or self.first is None or not self.first.example_bytes:
             return None
-        two = await self.taken(setting.at(rank, 2))
-        if two is None:
+        rank = self.levels[-1]
+        size = self.sizes[-1]
+        bytes_per_rank = self.first.per_rank * (_RANK_BYTES + _EXAMPLE_GRADIENT_BYTES * size)
+        base_bytes = one.peak_bytes + (size - 1) * self.first.example_bytes
+        line = MemoryFit(base_bytes=base_bytes, bytes_per_rank=bytes_per_rank, deviation=0.0)
+        if one.peak_bytes + _AMPLE * (line.peak_bytes(rank) - one.peak_bytes) > self.limit_bytes:
+            self.measurements.clear()  # an estimate is too coarse to search with
             return None
-        more = max(0, two.peak_bytes - one.peak_bytes) * (size - 1)
-        if one.peak_bytes + 2 * more > self.limit_bytes:
-            return None
-        line = fit_memory(self.alike(one))
-        return Proposal(
-            **setting.at(rank, size).model_dump(),
-            examples_per_second=one.examples_per_second,
-            line=line.model_copy(update={"base_bytes": line.base_bytes + more}),
-        )
+        return Proposal(**setting.at(rank, size).model_dump(), examples_per_second=one.examples_per_second, line=line)
 
-    async def proposal(self, setting: MemorySetting, rank: int, micro_batch: int) -> Proposal | None:
-        """Build the proposal, fitting memory to all levels up to `rank`, or to half of it if it is the only level."""
-        for level in self.levels:
-            if level < rank:
-                await self.taken(setting.at(level, micro_batch))
-        taken = await self.taken(setting.at(rank, micro_batch))
-        if taken is None:
-            return None
-        if len(self.alike(taken)) < 2 and rank > 1:
-            await self.taken(setting.at(rank // 2, micro_batch))
-        alike = self.alike(taken)
-        # If the layers allow only one rank, there is no slope to fit.
-        flat = MemoryFit(base_bytes=taken.peak_bytes, bytes_per_rank=0, deviation=0.0)
-        line = fit_memory(alike) if len(alike) > 1 else flat
-        return Proposal(
-            **setting.at(rank, micro_batch).model_dump(), examples_per_second=taken.examples_per_second, line=line
-        )
+    async def proposal(self, setting: MemorySetting, *, is_loaded: bool) -> Proposal:
+        """Build a setting's proposal. Its memory is fitted to the lower levels, or to half of the only level."""
+        taken = self.fastest[setting]
+        rank = taken.lora_rank
+        lower = [level for level in self.levels if level < rank] or [rank // 2] * (rank > 1)
+        for level in lower if is_loaded else ():
+            await self.taken(setting.at(level, taken.micro_batch))
+        if len(alike := self.alike(taken)) > 1:
+            line = fit_memory(alike)
+        else:  # the slope of single examples, if the layers allow more than one rank
+            single = self.alike(setting.at(rank, 1))
+            slope = min(fit_memory(single).bytes_per_rank, taken.peak_bytes // rank) if len(single) > 1 else 0
+            line = MemoryFit(base_bytes=taken.peak_bytes - slope * rank, bytes_per_rank=slope, deviation=0.0)
+        attempt = setting.at(rank, taken.micro_batch)
+        return Proposal(**attempt.model_dump(), examples_per_second=taken.examples_per_second, line=line)
 
     async def taken(self, attempt: Attempt) -> Measurement | None:
         """Return the cached or new measurement of a configuration, or None if its dry run fails."""
@@ -203,7 +222,7 @@ class _Search:
                 return known
         if any((f.lora_rank, *setting_of(f)) == (attempt.lora_rank, *setting_of(attempt)) for f in self.failures):
             return None
-        is_first = not self.measurements and not self.failures
+        is_first = self.first is None and not self.failures
         try:
             done = await self.measure(attempt)
         except CannotMeasure as error:
@@ -238,4 +257,5 @@ class _Search:
     @property
     def limit_bytes(self) -> int:
         """The maximum memory that a step may use; 0 before the first measurement."""
-        return int(self.first.memory_bytes * self.space.memory_share) if self.first is not None else 0
+        first = self.first
+        return int(first.memory_bytes * usable_share(first, self.space.memory_share)) if first is not None else 0

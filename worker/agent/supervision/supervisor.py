@@ -134,14 +134,10 @@ class TrainerProcess:
         return await self._work(request, Collected, on_progress)
 
     async def dry_run(self, request: DryRun, on_progress: OnProgress) -> DryRunDone:
-        """Profile training steps. The trainer loads the base model itself, and is stopped after a failure."""
+        """Profile training steps. The trainer loads the base model itself, and keeps it after running out of memory."""
         if self._running is None:
             self._running = await start_single(self._command, self.turns.descriptors)
-        try:
-            return await self._send_request(request, DryRunDone, on_progress)
-        except TaskFailed:
-            await self.stop()  # memory left over from an out-of-memory error would distort the next measurement
-            raise
+        return await self._send_request(request, DryRunDone, on_progress)
 
     async def preview(self, request: Preview) -> Previewed:
         """Summarize the site's data in a trainer that is stopped afterwards, except after a survey."""

@@ -5,6 +5,7 @@
 
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
@@ -48,7 +49,7 @@ from raflora.worker.trainer.model.host_factors import HostFactor
 from raflora.worker.trainer.model.placement import place_offloaded
 from raflora.worker.trainer.model.precision import overflows, with_gpu_dtype
 from raflora.worker.trainer.model.remainder import add_remainder
-from raflora.worker.trainer.model.targets import is_transposed, resolve_heads, resolve_targets
+from raflora.worker.trainer.model.targets import is_transposed, resolve_heads, resolve_targets, unreached_by_text
 from raflora.worker.trainer.model.token_layers import find_token_layers
 from raflora.worker.trainer.modes import computing_dtype, is_quantized
 from raflora.worker.trainer.out_of_memory import failing_in_time, free_memory
@@ -134,6 +135,7 @@ class AdaptedModel(LiveAdapter):
         self.base_model_digest = base_model_digest
         self.modules_to_save = modules_to_save
         self.scaler_state: dict[str, Any] = {}  # see loss_scale.py
+        self.offload_hooks = ExitStack()
 
     @property
     def base(self) -> Any:
@@ -174,7 +176,7 @@ def load_model(
         limit_memory(device)
         avoid_quadratic_attention()
         avoid_attention_plans()
-    parts = OffloadedParts.of(config.offload, is_private=is_private or order.trains_core)
+    parts = offloaded_parts(config, order, is_private=is_private)
     if is_private and config.offload in ("optimizer", "blocks"):
         log.info("the optimizer is not offloaded", why="a privacy budget clips each example's gradient on the GPU")
     adapt = partial(_adapted, order=order, placement=division or parts, folder=folder, digest=digest)
@@ -207,6 +209,7 @@ def _adapted(
     if isinstance(placement, Sharding):
         check_shardable(base, placement.group)
     targets = resolve_targets(base, order)
+    _warn_of_towers(unreached_by_text(base, targets, order.task))
     heads = resolve_heads(base, order.modules_to_save)
     torch.manual_seed(order.seed % (1 << 63))
     live = put_lora(base, targets, heads, order.first_rank)
@@ -233,13 +236,43 @@ def _adapted(
     if isinstance(placement, Sharding):
         shard_base(live, targets, device, placement)
     elif config.offloads:
-        place_offloaded(base, adapted.layers.values(), device, placement)
-        adapted.has_host_factors = placement.factors
+        _place(adapted, placement)
     elif not is_quantized(base):
         live.to(device)
     if order.trains_core:
         resize_adapter(adapted, order.lora_rank, trains_core=True)
     return adapted
+
+
+def _warn_of_towers(unreached: Sequence[str]) -> None:
+    """The layers stay adapted, because a running federation's manifest lists them."""
+    if unreached:
+        log.warning(
+            "adapted layers in a vision or audio tower learn nothing from texts, but cost memory and traffic",
+            layers=len(unreached),
+            such_as=unreached[0],
+            advice='in a new federation, the operator writes target_modules as "language_model.*.q_proj"',
+        )
+
+
+def offloaded_parts(config: ModelConfig, order: ModelOrder, *, is_private: bool) -> OffloadedParts:
+    """Return what the settings keep in main memory."""
+    return OffloadedParts.of(config.offload, is_private=is_private or order.trains_core)
+
+
+def change_offloading(model: AdaptedModel, parts: OffloadedParts) -> None:
+    """Move a loaded model's parts, which discards its adapter. If memory runs out, another level may still follow."""
+    while model.remainder:
+        model.remainder.pop().remove()
+    model.rank = 0  # the next adapter replaces all factors
+    model.offload_hooks.close()
+    free_memory()
+    _place(model, parts)
+
+
+def _place(model: AdaptedModel, parts: OffloadedParts) -> None:
+    model.has_host_factors = parts.factors
+    place_offloaded(model.base, model.layers.values(), model.device, parts, model.offload_hooks)
 
 
 def put_lora(

@@ -271,10 +271,7 @@ def load_base(folder: Path, config: ModelConfig, order: ModelOrder) -> Any:
         log.warning("LoRA leaves out the experts", share_of_weights=f"{share:.0%}", why="they are not linear layers")
     if task_spec(order.task).is_language_model:
         _warn_text_only_names(base, folder)
-    _enable_checkpointing(base, config)
-    if task_spec(order.task).is_vision_language:
-        # These hooks would backpropagate through the frozen vision tower. Only reentrant checkpointing needs them.
-        base.disable_input_require_grads()
+    enable_checkpointing(base, config, order.task)
     inner = base.config.get_text_config()
     if getattr(inner, _ROUTERS, False):
         setattr(inner, _ROUTERS, False)
@@ -324,12 +321,17 @@ def _whole_modules(base: Any, uninitialized: Sequence[str]) -> list[str]:
     return sorted(found)
 
 
+def can_offload(base: Any) -> bool:
+    """Return whether the model's weights can be moved between devices."""
+    return getattr(base, "hf_quantizer", None) is None or bool(getattr(base, "is_loaded_in_4bit", False))
+
+
 def _check_quantization(base: Any, config: ModelConfig) -> None:
     quantizer = getattr(base, "hf_quantizer", None)
     if quantizer is not None and not quantizer.is_trainable:
         kind = quantizer.quantization_config.quant_method
         raise ModelError(f"{config.path}: cannot train on weights quantized with {kind}; use an unquantized copy")
-    if quantizer is not None and config.offloads and not getattr(base, "is_loaded_in_4bit", False):
+    if config.offloads and not can_offload(base):
         raise ModelError(
             f'model.offload = "{config.offload}": of quantized weights, only those of model.quantization = "4bit" can '
             'be moved between devices; use that, or set model.offload = "none"'
@@ -398,7 +400,8 @@ def _warn_text_only_names(base: Any, folder: Path) -> None:
         )
 
 
-def _enable_checkpointing(base: Any, config: ModelConfig) -> None:
+def enable_checkpointing(base: Any, config: ModelConfig, task: str) -> None:
+    """Enable gradient checkpointing if the settings ask for it. Raises ModelError."""
     base.config.use_cache = False  # only generation needs the key-value cache, and it enables the cache itself
     base.config.get_text_config().use_cache = False
     if not config.gradient_checkpointing:
@@ -412,6 +415,9 @@ def _enable_checkpointing(base: Any, config: ModelConfig) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", FutureWarning)  # this is the only name that all transformers 5 releases have
         base.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
+    if task_spec(task).is_vision_language:
+        # These hooks would backpropagate through the frozen vision tower. Only reentrant checkpointing needs them.
+        base.disable_input_require_grads()
 
 
 def _has_values(base: Any, saved: str, new: frozenset[str]) -> bool:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from raflora.worker.trainer.model.base_model import digest_of_weights, weight_files
 
+DIGEST_FILE = "base-model-digest.json"  # in a state folder
 SETTLED_SECONDS = 2.0  # file times are coarse, so a younger file could change again without getting a new time
 
 

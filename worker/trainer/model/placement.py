@@ -1,7 +1,8 @@
-"""Moves a model from main memory to its GPU, except for the parts that are offloaded (worker/offloading.py)."""
+"""Moves a model to its GPU, except for the parts that are offloaded (worker/offloading.py)."""
 
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -14,23 +15,26 @@ from raflora.worker.trainer.model.streamed_blocks import stream_blocks, streamed
 from raflora.worker.trainer.modes import computing_dtype
 
 
-def place_offloaded(base: Any, adapted: Iterable[Any], device: torch.device, parts: OffloadedParts) -> None:
-    """Place a model that is wholly in main memory. `adapted` are its PEFT layers."""
+def place_offloaded(
+    base: Any, adapted: Iterable[Any], device: torch.device, parts: OffloadedParts, hooks: ExitStack
+) -> None:
+    """Place a model, wherever its parts are now. `adapted` are its PEFT layers. Closing `hooks` allows a new place."""
     uses = Counter(parameter for _, parameter in base.named_parameters(remove_duplicate=False))
     on_host: set[nn.Module] = set()
     if parts.embedding and (embedding := _frozen_embedding(base)) is not None and uses[embedding.weight] == 1:
-        embedding.register_forward_pre_hook(lambda _, given: (given[0].cpu(), *given[1:]))
+        hooks.enter_context(embedding.register_forward_pre_hook(lambda _, given: (given[0].cpu(), *given[1:])))
         # Before the hook that makes the output require a gradient, which would otherwise be copied back.
-        embedding.register_forward_hook(lambda _, __, rows: rows.to(device), prepend=True)
+        hooks.enter_context(embedding.register_forward_hook(lambda _, __, rows: rows.to(device), prepend=True))
         on_host.add(embedding)
     if parts.factors:
         for factors in (each for layer in adapted for each in (layer.lora_A, layer.lora_B)):
             factors.update({name: HostFactor(factor) for name, factor in factors.items()})
             on_host.update(factors.values())
-    if parts.blocks:
-        layers = {name: layer for name, layer in streamed_layers(base).items() if uses[layer.weight] == 1}
-        stream_blocks(layers, device)
-        on_host.update(layers.values())
+    blocks = {name: each for name, each in streamed_layers(base).items() if parts.blocks and uses[each.weight] == 1}
+    on_host.update(blocks.values())
+    for module in on_host:
+        module._apply(lambda tensor: tensor.to("cpu"), recurse=False)  # type: ignore[no-untyped-call]
+    stream_blocks(blocks, device, hooks)
     for module in base.modules():
         if module not in on_host:
             module._apply(lambda tensor: tensor.to(device), recurse=False)

@@ -6,6 +6,7 @@ of calls can therefore compute with another block's weights. See docs/decisions/
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -66,14 +67,15 @@ def streamed_layers(base: nn.Module) -> dict[str, nn.Linear]:
     }
 
 
-def stream_blocks(layers: Mapping[str, nn.Linear], device: torch.device) -> None:
-    """Make these layers compute on `device`. Only their biases and quantization scales move there."""
+def stream_blocks(layers: Mapping[str, nn.Linear], device: torch.device, hooks: ExitStack) -> None:
+    """Make these layers compute on `device` until `hooks` closes. Only biases and quantization scales move there."""
     blocks = defaultdict(list)
     for name, layer in layers.items():
         blocks[_block_name(name)].append(layer)
     resident = _ResidentBlock(list(blocks.values()), device)
     for layer in layers.values():
         vars(layer)["forward"] = partial(_StreamedProduct.apply, resident, layer)
+        hooks.callback(vars(layer).pop, "forward")
         if layer.bias is not None:
             layer.bias.data = layer.bias.data.to(device)
         if state := getattr(layer.weight, "quant_state", None):

@@ -13,7 +13,7 @@ from torch import nn
 from transformers import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, AutoModelForImageTextToText
 from transformers.pytorch_utils import Conv1D
 
-from raflora.common.tasks import task_spec
+from raflora.common.tasks import Input, task_spec
 from raflora.worker.layer_names import (
     are_multimodal,
     is_bypassed,
@@ -70,6 +70,17 @@ def resolve_targets(base: Any, order: ModelOrder) -> tuple[str, ...]:
     if not chosen:
         raise ModelError(f"target_modules: at least one is needed, or {ALL_LINEAR!r}")
     return tuple(sorted(chosen))
+
+
+def unreached_by_text(base: Any, targets: Sequence[str], task: str) -> list[str]:
+    """Return the targets in a multimodal model's vision or audio tower, if the task has only texts."""
+    spec = task_spec(task)
+    if spec.is_vision_language or spec.input not in (Input.TEXT, Input.PROMPT):
+        return []
+    below_head = layers_of_the_base(base)
+    if not are_multimodal(below_head):
+        return []
+    return [name for name in targets if name in below_head and not is_in_language_model(name)]
 
 
 def resolve_heads(base: Any, modules_to_save: Sequence[str]) -> tuple[str, ...]:
