@@ -33,6 +33,7 @@ from raflora.cli.setup.model_layers import (
     ALL_LINEAR,
     PLAIN_FAMILIES,
     AdaptedLayers,
+    given_in_language_model,
     in_language_model,
     layers_by_family,
     layers_by_width,
@@ -70,6 +71,7 @@ _PREFER_CHAT = "prefer_chat = true                # prompts and responses go thr
 _NO_CHAT_TEMPLATE = (
     "This model has no chat template, so sites cannot train it on conversations. For those, use its instruct variant.\n"
 )
+_WITHOUT_TOWER = "# without the vision tower, which no text reaches"
 _UNCHECKED = "# Not checked: global_rank must not exceed the width of any layer; `raflora spec` lists them."
 # Names of transformers classes that do not generate text.
 _NON_GENERATIVE = re.compile(r"For(MaskedLM|PreTraining|QuestionAnswering|\w*Classification)")
@@ -227,7 +229,9 @@ def _labels_for(task: str, subject: ModelOptions) -> tuple[str, ...]:
 
 def _layers_of(model: str, order: ModelOrder, about: ModelMetadata) -> AdaptedLayers:
     """Choose the layers to adapt. Raises ConfigError if transformers cannot build the model for the task."""
-    if order.task == IMAGE_TEXT or not (about.is_multimodal and task_spec(order.task).is_language_model):
+    spec = task_spec(order.task)
+    reads_only_text = spec.is_language_model or (spec.input is Input.TEXT and order.task != CUSTOM and _has_torch())
+    if order.task == IMAGE_TEXT or not (about.is_multimodal and reads_only_text):
         return _wide_layers(model, order, about)
     try:
         layers = _wide_layers(model, replace(order, target_modules=in_language_model(ALL_LINEAR)), about)
@@ -262,13 +266,16 @@ def _wide_layers(model: str, order: ModelOrder, about: ModelMetadata) -> Adapted
 
 
 def _target_lines(layers: AdaptedLayers, task: str, given: tuple[str, ...]) -> list[str]:
+    if given and task != IMAGE_TEXT and are_multimodal(layers.targets):
+        inside = in_language_model(given) if given == ALL_LINEAR else given_in_language_model(given)
+        return [f"target_modules = {_toml_value(inside)}  {_WITHOUT_TOWER}"]
     if given:
         return [f"target_modules = {_toml_value(given)}"]
     if task == IMAGE_TEXT:
         line = f"target_modules = {_toml_value(layers.targets)}  # the vision tower stays frozen"
         return [line] if layers.is_checked else [line, _UNCHECKED]
     if are_multimodal(layers.targets):
-        line = f"target_modules = {_toml_value(layers.targets)}  # without the vision tower, which no text reaches"
+        line = f"target_modules = {_toml_value(layers.targets)}  {_WITHOUT_TOWER}"
         return [line] if layers.is_checked else [line, _UNCHECKED]
     if layers.targets != ALL_LINEAR:
         return [f"target_modules = {_toml_value(layers.targets)}  # without narrow layers, which would limit the rank"]

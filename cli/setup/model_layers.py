@@ -63,6 +63,16 @@ def in_language_model(targets: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(each if LANGUAGE_MODEL in each else f"{LANGUAGE_MODEL}.{each}" for each in patterns)
 
 
+def given_in_language_model(given: tuple[str, ...]) -> tuple[str, ...]:
+    """Restrict the operator's names and patterns likewise. A vision tower has layers of the same names."""
+    found = []
+    for target in given:
+        rest = target.removeprefix("*.").removeprefix("model.")
+        between = "" if rest.startswith("*") else "*" if rest.startswith("layers.") else "*."
+        found.append(target if LANGUAGE_MODEL in target else f"{LANGUAGE_MODEL}.{between}{rest}")
+    return tuple(found)
+
+
 def _without_numbers(name: str) -> str:
     return re.sub(r"(?<=\.)[0-9]+(?=\.)", "*", name)
 

@@ -46,6 +46,34 @@ def test_a_new_federation_trains_the_language_model_under_its_published_names(fa
     assert all(name.startswith("model.language_model.layers.") for name in model.layers)
 
 
+@pytest.mark.search
+@pytest.mark.parametrize(
+    ("options", "num_layers"),
+    [
+        (["--target-modules=q_proj,v_proj"], 4),
+        (["--target-modules=*.layers.0.*"], 7),
+        (["--target-modules=all-linear"], 14),
+        (["--labels=no,yes"], 14),
+    ],
+    ids=str,
+)
+def test_no_text_task_adapts_the_vision_tower(options, num_layers, tmp_path):
+    save_published(tmp_path / "base", "gemma3")
+    assert main(["init", "fed", "--model", "base", *options]) == 0
+    written = tomllib.loads((tmp_path / "fed/federation.toml").read_text())
+    task, labels = written["model"]["task"], tuple(written["model"].get("labels", ()))
+    targets, saved = (tuple(written["adapter"].get(key, ())) for key in ("target_modules", "modules_to_save"))
+    model = load_model(ModelConfig(path="base", device="cpu"), ModelOrder(task, labels, targets, saved, 2, 0))
+    assert [".language_model." in name for name in model.layers] == [True] * num_layers
+
+
+def test_a_worker_warns_of_adapted_layers_that_no_text_reaches(tmp_path):
+    save_published(tmp_path / "base", "gemma3")
+    with capture_logs() as logs:
+        load_model(ModelConfig(path="base", device="cpu"), ModelOrder("causal-lm", (), ("q_proj",), (), 2, 0))
+    assert [line["layers"] for line in logs if "tower" in line["event"]] == [1]
+
+
 @pytest.mark.parametrize(("target", "is_published"), [("all-linear", False), ("language_model.*.q_proj", True)])
 def test_a_worker_warns_if_it_trains_under_names_that_the_checkpoint_lacks(target, is_published, tmp_path):
     save_published(tmp_path / "base", "qwen3_5")
