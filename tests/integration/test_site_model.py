@@ -231,10 +231,12 @@ def test_again_trains_on_the_data_of_settings_that_are_elsewhere():
     assert "pass today's with --config" in run("personalize", "site/a", "--again", code=2)[1]
 
 
-async def test_the_operators_export_says_that_the_score_needs_the_system_message_and_tools():
-    operator = "--identity", "site/fed/operator"
-    async with coordinator("site/fed"):
-        export = await asyncio.to_thread(as_json, "export", "out", *operator)
+def test_the_operators_export_says_that_the_score_needs_the_system_message_and_tools():
+    async def exported():
+        async with coordinator("site/fed"):
+            return await asyncio.to_thread(as_json, "export", "out", "--identity", "site/fed/operator")
+
+    export = asyncio.run(exported())
     assert any("their system messages and tools, which this export lacks" in each for each in export["warnings"])
     assert "their system messages and tools" in Path("out/README.md").read_text()
     assert "prompt_parts 'system_message tools'" in Path("site/a/egress.jsonl").read_text()

@@ -12,7 +12,7 @@ from raflora.worker import egress
 from raflora.worker.agent.guard.report_offer import preprocessing_to_send
 from raflora.worker.agent.messages import HandshakeResult, ModelRequest
 from raflora.worker.config import WorkerConfig
-from raflora.worker.prompting import PromptDefaults, PromptFormat
+from raflora.worker.prompting import PromptDefaults, PromptFormat, Prompting
 
 HANDSHAKE = HandshakeResult(1, "chats", ModelRequest("tiny", "", "causal-lm", (), ("q",), (), 8, 0), wants_reports=True)
 USED = Preprocessing(prompt_format=CHAT)
@@ -23,7 +23,9 @@ OF_RECORDS = replace(PLAIN, defaults=PromptDefaults("Be brief."))
 
 def sent(folder, asked, **policy):
     settings = {"state_dir": folder, "model": {"path": "tiny"}, "data": {"train": "chats.jsonl"}, "policy": policy}
-    return preprocessing_to_send(WorkerConfig.model_validate(settings), HANDSHAKE, USED, asked).prompt_parts
+    return preprocessing_to_send(
+        WorkerConfig.model_validate(settings), HANDSHAKE, USED, Prompting(asked=asked)
+    ).prompt_parts
 
 
 @pytest.mark.parametrize(

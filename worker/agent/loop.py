@@ -293,8 +293,7 @@ class Agent:
         ):
             data = DataSummary(test_digest=summed.test_digest, status=CountsStatus.SUMMED.value)
         data = DataSummary(status=CountsStatus.DIFFERENTIAL_PRIVACY.value) if is_private and data is None else data
-        asked = loaded.prompting.asked if loaded.prompting else None
-        used = await asyncio.to_thread(preprocessing_to_send, config, handshake, loaded.preprocessing, asked)
+        used = await asyncio.to_thread(preprocessing_to_send, config, handshake, loaded.preprocessing, loaded.prompting)
         details = JoinDetails(handshake.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data, used)
         has_retention = await asyncio.to_thread(sends_retention, config, handshake)
         marks = HEAD_STATISTICS.mark * (layer is not None) + offer.marks + SENDS_RETENTION * has_retention

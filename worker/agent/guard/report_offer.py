@@ -33,7 +33,7 @@ from raflora.common.tasks import Input, task_spec
 from raflora.worker import egress
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.config import SitePolicy, WorkerConfig
-from raflora.worker.prompting import PromptFormat
+from raflora.worker.prompting import PromptFormat, Prompting
 from raflora.worker.trainer_protocol import Loaded
 
 SENDS_PREPROCESSING = "; preprocessing settings"  # marks a join in the egress log, so it must not change
@@ -122,7 +122,7 @@ def offers_preprocessing(config: WorkerConfig, handshake: HandshakeResult) -> bo
 
 
 def preprocessing_to_send(
-    config: WorkerConfig, handshake: HandshakeResult, used: Preprocessing | None, asked: PromptFormat | None = None
+    config: WorkerConfig, handshake: HandshakeResult, used: Preprocessing | None, prompting: Prompting | None = None
 ) -> Preprocessing | None:
     """Return the part of the site's preprocessing that may leave it. Reads the egress log."""
     if used is None or not offers_preprocessing(config, handshake):
@@ -134,7 +134,8 @@ def preprocessing_to_send(
             "this site withholds a report", why=f"data.prompt_template exceeds {MAX_TEMPLATE_CHARACTERS} characters"
         )
         return None
-    used = replace(used, prompt_parts=_prompt_parts(config, asked)) if asked else used
+    if prompting and prompting.asked:
+        used = replace(used, prompt_parts=_prompt_parts(config, prompting.asked))
     is_measured = config.data.image_range is None
     # A measured range holds the exact extremes of the site's pixels, so it is a statistic of the data.
     may_describe = config.policy.may_send_metrics and offer_by_settings(config, handshake).summary is CountsStatus.SENT
