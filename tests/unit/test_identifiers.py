@@ -87,7 +87,7 @@ def test_the_patterns_find_an_identifier_whole(text, value, kind):
         "POLR1C, SLC26A4, pT3N1bM0, rs1801133, c.1521_1523del, E11.9 and COVID-19",
         "$12500, 1 in 100,000, 1.250.000, 2019-2021, 3.14159, 100-50-30-15=5, 10 20 30 40",
         "We are open from 7:30 to 16:00 and 9.00-17.00, and closed on 24 December 2025.",
-        "Lou Gehrig's disease and Charcot-Marie-Tooth disease",
+        "Don't confuse Lou Gehrig's disease and Charcot-Marie-Tooth disease",
     ],
 )
 def test_doses_genes_amounts_hours_and_eponyms_stay(text):

@@ -107,7 +107,7 @@ def _occurrences(words: Words, values: Phrases[Kind], lexicon: Lexicon, detector
         if kind is Kind.NAME and WORD.fullmatch(value) and not UNSPACED.match(value):
             if folded(value) in lexicon.common and (value.islower() or _NOT_A_NAME.match(text, end)):
                 continue
-            if is_eponym_or_drug(text, start, end, by_ending=False):
+            if text.startswith("'t", end) or is_eponym_or_drug(text, start, end, by_ending=False):
                 continue
         if not (value.isdecimal() and len(value) <= _SHORTEST_REPEAT and is_quantity(text, start, end)):
             yield Finding(start, end, kind, detector)

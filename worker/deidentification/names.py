@@ -62,7 +62,12 @@ def names_after_first_names(words: Words, lexicon: Lexicon) -> Iterator[Finding]
     """Yield each known first name with what follows of the name. A rare or ambiguous one needs such a part."""
     text = words.text
     for word, key in zip(words.found, words.keys, strict=True):
-        if len(key) < 3 or not word[0][0].isupper() or not lexicon.is_given_name(key):
+        if (
+            len(key) < 3
+            or not word[0][0].isupper()
+            or not lexicon.is_given_name(key)
+            or text.startswith("'t", word.end())
+        ):
             continue
         end = word.end()
         previous = key

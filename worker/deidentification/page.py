@@ -34,14 +34,17 @@ ins { background: #d5f2d9; text-decoration: none; margin-left: .2em; }
 <p class="warning"><b>This page shows original names and numbers. Keep it at your site.</b></p>
 <p>{{ report.replaced.values() | sum | count_of }} identifiers were replaced with invented values, in
 {{ report.changed_records | count_of }} of {{ report.records | count_of }} records of {{ report.source }}.
-The result is {{ report.out }}. No record has left this machine.</p>
+The result is {{ report.out }}. No record has left this machine.
+<small>Written on {{ report.time }} by raFLoRA {{ report.version }}.</small></p>
 <p><b>{{ not_anonymous }}</b> Ages, illnesses, occupations, organizations, most towns and the content of images stay.</p>
 {% if report.notes %}<ul>{% for note in report.notes %}<li>{{ note }}</li>{% endfor %}</ul>{% endif %}
 <h2>What was replaced</h2>
+<p>The counts say what was found. How much was missed is unknown, and only reading the records can show it.</p>
 <table>
 <tr><th>Kind</th><th class="number">Occurrences</th></tr>
 {% for kind, count in report.replaced.items() %}<tr><td>{{ kind.plural }}</td><td class="number">{{ count | count_of }}</td></tr>
 {% endfor %}</table>
+<h2>How the records were searched</h2>
 <table>{% for heading, words in report.method() %}<tr><th>{{ heading | capitalize }}</th><td>{{ words }}</td></tr>{% endfor %}</table>
 <h2>What to check</h2>
 <ol>

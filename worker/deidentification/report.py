@@ -19,6 +19,8 @@ WITHOUT_CLASSIFIER = (
 class Report:
     """The outcome of a run. It holds no original value."""
 
+    time: str  # in ISO 8601
+    version: str
     source: str
     out: str
     page: str

@@ -9,11 +9,13 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import BinaryIO, TypeAlias
 
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import durable_file, sweep_parts, write_durably
+from raflora.common.version import software_version
 from raflora.worker.data.source import Layout
 from raflora.worker.deidentification import private_folder
 from raflora.worker.deidentification.detection import Search
@@ -209,6 +211,8 @@ def _report(
             "in both the training and the test split, which makes the scores look better than they are."
         )
     return Report(
+        time=datetime.now(UTC).isoformat(timespec="seconds"),
+        version=software_version(),
         source=job.records.source.name,
         out=str(job.out),
         page=str(folder / private_folder.PAGE_FILE),

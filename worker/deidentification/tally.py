@@ -10,12 +10,15 @@ from dataclasses import dataclass
 from hashlib import blake2b
 
 from raflora.worker.data.hold_out import text_fingerprint
+from raflora.worker.data.records.turns import in_standard_form, turns_in
 from raflora.worker.deidentification.findings import Detector, Edit, Finding, Kind, edited
 from raflora.worker.deidentification.phrases import key_of
+from raflora.worker.deidentification.record_texts import Text
 from raflora.worker.deidentification.records import OpenedRecord, ReplacedRecord, Value
 
 _MOST_PER_PERSON = 256  # values that are searched for in the person's other records
 _MOST_FREQUENT = 50
+_MOST_SINGLE = 15  # a value of one record is listed only so far down, since it is rarely one to keep
 _EXAMPLES_PER_KIND = 4
 _UNCHANGED_EXAMPLES = 8
 _TABLES = """
@@ -77,7 +80,8 @@ class Tally:
     def most_frequent(self) -> list[tuple[str, Kind, int]]:
         """Return the values that were replaced in the most records."""
         query = "SELECT value, kind, records FROM counts ORDER BY records DESC, kind, key LIMIT ?"
-        return [(value, Kind(kind), count) for value, kind, count in self._database.execute(query, (_MOST_FREQUENT,))]
+        rows = enumerate(self._database.execute(query, (_MOST_FREQUENT,)))
+        return [(value, Kind(kind), count) for place, (value, kind, count) in rows if count > 1 or place < _MOST_SINGLE]
 
     def look_alikes(self) -> tuple[int, int]:
         """Return how many records differ from another only in their identifiers, and the first one's line."""
@@ -102,9 +106,19 @@ class Tally:
             sample = self._samples.setdefault(kind, {})
             size = _EXAMPLES_PER_KIND if kind else _UNCHANGED_EXAMPLES
             if lot not in sample and (len(sample) < size or lot < max(sample)):
-                lines = [(text.name, *document.range_of(index)) for index, text in enumerate(document.texts)]
+                lines = [
+                    (_heading(record, text), *document.range_of(index)) for index, text in enumerate(document.texts)
+                ]
                 sample[lot] = Example(line, lines, document.content, result.replacements)
                 self._samples[kind] = dict(sorted(sample.items())[:size])
+
+
+def _heading(record: OpenedRecord, text: Text) -> str:
+    """Return the role of a message's content, or else the text's column and keys."""
+    match text.place:
+        case (str(column), int(index), "content" | "value") if turns := turns_in(record.cells[column]):
+            return str(in_standard_form(turns[index]).get("role", text.name))
+    return text.name
 
 
 def _key(person: str) -> bytes:
