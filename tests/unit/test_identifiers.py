@@ -121,6 +121,13 @@ def test_a_classifiers_evident_mistake_is_not_replaced(word):
     assert found_in(f"Sie hat {word} genommen", marked=[(word, "private_person", 0.6)]) == []
 
 
+def test_a_classifier_changes_neither_a_class_name_in_an_answer_nor_a_heading():
+    record = opened(Row("", Path(), {"prompt": "airline: zork", "response": '{"intent": "bookflight"}'}), COLUMNS)
+    words = re.finditer("airline|zork|bookflight", record.document.content)
+    findings = record.findings(Search(), [Prediction(*word.span(), "PER", 1.0) for word in words])
+    assert record.values(findings) == [("zork", Kind.NAME)]
+
+
 @pytest.mark.parametrize(
     ("label", "kind"),
     [

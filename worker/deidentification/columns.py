@@ -27,7 +27,7 @@ IDS = "IDs"
 NUMBERS = "numbers"
 IMAGES = "images"
 _TEXT_KEYS = ("text", "text_pair", "prompt", "context", "response", "reasoning", "chosen", "rejected", "messages")
-_LABEL_WORDS = contents.LABEL_WORDS | {"intent", "sentiment", "tag", "tags", "topic", "split", "icd", "diagnosis"}
+LABEL_KEYS = contents.LABEL_WORDS | {"intent", "sentiment", "tag", "tags", "topic", "split", "icd", "diagnosis"}
 _ROW_ID = re.compile("(record|row|sample|example)?(id|uuid|idx|index)")
 _NUMBER = re.compile(r"[-+]?[0-9]{1,6}([.,][0-9]+)*")
 
@@ -126,7 +126,7 @@ def _content(rows: Sequence[Row], name: str) -> str:
     if kind_of_field(name) or not cells:
         return ""
     is_category = contents.holds_categories(rows, name)
-    if contents.name_words(name) & _LABEL_WORDS and (is_category or not _holds_sentences(rows, name)):
+    if contents.name_words(name) & LABEL_KEYS and (is_category or not _holds_sentences(rows, name)):
         return LABELS
     is_id = subject_of(name) or _ROW_ID.fullmatch(bare_name(name))
     if is_id and all(re.fullmatch(r"[\w.:/-]*[0-9][\w.:/-]*", str(cell)) for cell in cells):

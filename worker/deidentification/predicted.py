@@ -52,13 +52,15 @@ def _marks(words: Words, predictions: Sequence[Prediction]) -> dict[int, Predict
 
 
 def _is_bystander(words: Words, index: int, mark: Prediction, lexicon: Lexicon) -> bool:
-    """Return whether a word only stands beside an identifier, as "MRN" and "is" do."""
+    """Return whether a word only stands beside an identifier, as "MRN", "is" and "caller:" do."""
     word = words.found[index]
     key = words.keys[index]
     before = words.text[max(0, word.start() - 2) : word.start()]
     if key.isdecimal() or _JOINED.match(words.text, word.end()) or _JOINED.match(before[::-1]):
         return False
     if key == "id" or (kind_of_field(key) and key != "street"):
+        return True
+    if word[0].islower() and words.text.startswith(":", word.end()) and not lexicon.is_name(key):
         return True
     is_named = kind_of_label(mark.label) in (Kind.NAME, Kind.ADDRESS, Kind.DATE)
     if key in lexicon.common and not lexicon.is_name(key) and len(key) > 1:

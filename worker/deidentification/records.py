@@ -12,7 +12,7 @@ from raflora.worker.data.columns.checks import Table
 from raflora.worker.data.groups import written_groups_of
 from raflora.worker.data.hold_out import text_fingerprint
 from raflora.worker.data.site.record_keys import KeyedRow, keyed_rows
-from raflora.worker.deidentification.columns import Columns
+from raflora.worker.deidentification.columns import LABEL_KEYS, Columns
 from raflora.worker.deidentification.detection import Search, find_identifiers, kind_by_form
 from raflora.worker.deidentification.document import Document, document_of, plain_text
 from raflora.worker.deidentification.field_names import kind_of_field
@@ -26,6 +26,7 @@ from raflora.worker.readers.rows import Row, is_null
 
 Value = tuple[str, Kind]
 _LONGEST_FIELD = 200  # characters; a longer text under a key such as `address` is searched like any other
+_CLASS_NAME = re.compile("[a-z_]+|[A-Z_]+")
 _NO_INPUT = (b"", text_fingerprint(""))
 _SIGNS = {Kind.NAME: r"^\S+( \S+){0,4}$", Kind.EMAIL: r"^\S+@\S+$", Kind.LOGIN: r"^\S+$"}  # any other has a digit
 
@@ -51,11 +52,17 @@ class OpenedRecord:
         column = self.columns.config.group_column or ""
         is_personal = names_persons(column) or column in self.columns.named
         own = [(self.written_id, kind_by_form(self.written_id))] if self.written_id and is_personal else []
+        predictions = [each for each in predictions if not self._is_in_label(each.end - 1)]
         return find_identifiers(self.document, search, predictions, [*known, *own], self._fields())
 
     def values(self, findings: Sequence[Finding]) -> list[Value]:
         """Return what the document holds in these places."""
         return [(self.document.content[each.start : each.end], each.kind) for each in findings]
+
+    def _is_in_label(self, position: int) -> bool:
+        """Return whether a position is in a class name inside an object, as in {"intent": "bookflight"}."""
+        text = self.document.texts[self.document.index_at(position)]
+        return len(text.place) > 1 and text.key in LABEL_KEYS and _CLASS_NAME.fullmatch(text.value) is not None
 
     def _fields(self) -> Iterator[Finding]:
         named = self.columns.named
