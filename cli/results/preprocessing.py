@@ -103,7 +103,7 @@ def lacking_parts_note(origin: Origin) -> str:
         )
     if given := parts_in_words(own):
         return f"note: this export has one site's {given}, but the federation's scores are for each site's own"
-    if UNKNOWN_PARTS in parts:
+    if UNKNOWN_PARTS in parts and origin.is_evaluated:
         return (
             "note: not every site has said whether its prompts have a system message or tools; if they have, the "
             f"federation's scores hold only with them: {remedy}"

@@ -20,7 +20,9 @@ from raflora.worker.agent.profiling.proposal import CannotMeasure, SearchSpace, 
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig  # noqa: E402
 from raflora.worker.offloading import OFFLOADS  # noqa: E402
 from raflora.worker.trainer.dry_run import measure, put_adapter  # noqa: E402
+from raflora.worker.trainer.model import adapter  # noqa: E402
 from raflora.worker.trainer.model.adapter import load_model  # noqa: E402
+from raflora.worker.trainer.model.base_model import load_base  # noqa: E402
 from raflora.worker.trainer.out_of_memory import free_memory  # noqa: E402
 from raflora.worker.trainer.probed_model import ProbedModel  # noqa: E402
 from raflora.worker.trainer.process import _Trainer  # noqa: E402
@@ -123,3 +125,22 @@ def test_one_loaded_model_serves_every_level_and_measures_like_a_new_one(tmp_pat
     assert len(set(models)) == 1
     assert peaks == pytest.approx(anew, rel=0.01)
     assert anew[0] > anew[1] > anew[3] > anew[4]
+
+
+@pytest.mark.skipif("stand_in_gpu" not in sys.modules, reason="a real GPU's allocator cannot be left so little")
+@pytest.mark.usefixtures("without_products")
+def test_a_model_that_does_not_fit_is_loaded_only_once_more_for_all_levels(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = save_published(tmp_path, "llama", hidden_size=256, intermediate_size=4096, num_hidden_layers=8)  # 50 MiB
+    loads = []
+    monkeypatch.setattr(adapter, "load_base", lambda *given: loads.append(given) or load_base(*given))
+    trainer = _Trainer(lambda _: None, threading.Event())
+    one = Attempt(lora_rank=RANK, micro_batch=1)
+    attempts = [one, *(one.model_copy(update={"gradient_checkpointing": True, "offload": each}) for each in OFFLOADS)]
+    free_memory()
+    taken = torch.empty(torch.cuda.mem_get_info(0)[0] - 44 * MIB, dtype=torch.uint8, device="cuda:0")
+    answers = [trainer.answer(to_line(request_for(config_for(folder, 8, each), each))) for each in attempts]
+    del taken
+    assert [getattr(each, "reason", "fits") for each in answers] == [*["out_of_memory"] * 4, "fits"]
+    assert len(loads) == 2

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from raflora.cli.results.origin import Origin
+from raflora.cli.results.origin import Best, Origin
 from raflora.cli.results.preprocessing import lacking_parts_note
 from raflora.common.errors import InvalidRequest
 from raflora.common.reports.preprocessing import CHAT, Preprocessing, check_preprocessing, prevailing
@@ -71,7 +71,7 @@ def test_an_export_says_how_the_scored_prompts_differ_from_its_own(of_sites, ask
     used = prevailing([(replace(USED, prompt_parts=each), 10) for each in of_sites])
     check_preprocessing(used)
     origin = Origin("f", "b", "", "causal-lm", (), (), (), "", "", "", 1, 1, 8, 8, "", preprocessing=used, asked=asked)
-    found = lacking_parts_note(origin)
+    found = lacking_parts_note(replace(origin, best=Best(1, "eval_loss", 0.1, "federated")))
     assert found.startswith(note)
     assert bool(found) == bool(note)
     assert not lacking_parts_note(replace(origin, site_adapter="home"))
