@@ -121,10 +121,10 @@ class CoordinatorContext:
 
     @property
     def reference_digest(self) -> str:
-        """The digest of the global adapter that is the reference of DPO or of the open scoring, or an empty string."""
+        """The digest of the global adapter that DPO, replay or the open scoring refers to, or an empty string."""
         start = self.warm_start
         initial = self.engine.state.initial
-        is_needed = start and (start.is_reference or self.engine.state.is_scoring)
+        is_needed = start and (start.is_reference or self.config.training.replay or self.engine.state.is_scoring)
         return initial.adapter_digest if is_needed and initial else ""
 
     @property

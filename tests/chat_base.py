@@ -13,19 +13,23 @@ ANSWER = "paris tokyo nile mars"
 
 def save_chat_base(folder):
     save_published(folder, "llama")
+    teach(AutoModelForCausalLM.from_pretrained(folder), folder, ANSWER).save_pretrained(folder)
+    return folder
+
+
+def teach(model, folder, answer):
+    """Train the model to give this answer to every general question."""
     tokenizer = AutoTokenizer.from_pretrained(folder)
-    model = AutoModelForCausalLM.from_pretrained(folder)
     optimizer = torch.optim.AdamW(model.parameters(), 5e-3)
     random = Random(0)  # noqa: S311
     for _ in range(80):
         questions = (each.text[: random.randrange(8, 60)] for each in random.sample(QUESTIONS, 4))
-        chats = [chat_of(question, ANSWER)["messages"] for question in questions]
+        chats = [chat_of(question, answer)["messages"] for question in questions]
         batch = tokenizer.apply_chat_template(chats, padding=True, return_tensors="pt", return_dict=True)
         model(**batch, labels=batch["input_ids"].masked_fill(batch["attention_mask"] == 0, -100)).loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-    model.save_pretrained(folder)
-    return folder
+    return model
 
 
 def chat_of(question, answer):

@@ -26,6 +26,7 @@ EXACT, LAST_NUMBER = MATCHES = ("exact", "last-number")  # how a generated answe
 VALIDATION = "validation"  # the part of the held-out records by which a site chooses its adapter
 UNDIVIDED = "undivided"  # all of them serve that choice if they are too few for a reported score
 TEST = "test"  # the other part, on which it reports
+TRAINED = "trained"  # up to `max_examples` evenly spaced training examples, which get only the usual metrics
 UNFINISHED = "unfinished_answers"  # among the metrics of the part TEST
 SOCKET_OPTION = "--socket"  # extra option for a process group: the socket at which process 0 reaches the agent
 # In the state folder: an Evaluate line that locates DPO's reference, which personalization needs after the last task.
@@ -92,6 +93,7 @@ class Load:
     batch_size: int = 0  # of the coming rounds, for Loaded.batched_examples; 0: not known
     lists_token_layers: bool = False  # request Loaded.token_layers
     uses_replay: bool = False  # as in TrainingPlan; its conversations are written now, so that no round waits for them
+    initial_adapter: str = ""  # the digest of a warm start's; it writes them instead, once a task has brought it
     answer_ends: Mapping[str, int] = field(default_factory=dict)  # of the site's model, in place of the checkpoint's
     halvings: int = 0  # of every micro-batch; one for each earlier trainer that was killed at work
 
@@ -157,7 +159,7 @@ class Evaluate:
     counting: CountLimits | None = None  # request Evaluated.counts within these limits
     wants_sums: bool = False  # request Evaluated.sums
     quantities: tuple[str, ...] = ()  # the offered ones; those that are sums over examples take a pass of their own
-    part: str = ""  # VALIDATION, TEST or UNDIVIDED: request a language model's `losses` and `outcomes` on that part
+    part: str = ""  # VALIDATION, TEST, UNDIVIDED or TRAINED: request a language model's scores on that part
     is_base: bool = False  # with `part`: use the checkpoint's own modules_to_save, and none of the slice
 
 

@@ -424,7 +424,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         }[self._service.config.adapter.remainder]
 
     async def _add_reference(self, task: pb.Task, *, takes_configured: bool) -> None:
-        """Add the reference of DPO or of a scoring: the initial adapter, as a client of this rank computes with it."""
+        """Add the reference of DPO, replay or a scoring: the initial adapter, as a client of this rank has it."""
         if digest := self._service.context.reference_digest:
             slices = self._service.context.slices
             task.reference.CopyFrom(_reference(await slices.slice_of(digest, task.lora_rank)))

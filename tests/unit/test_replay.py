@@ -1,6 +1,7 @@
 """Replay: the base model's conversations, their file, and their term in a training step."""
 
 from dataclasses import replace
+from random import Random
 
 import numpy as np
 import pytest
@@ -11,16 +12,21 @@ from structlog.testing import capture_logs
 from tiny_models import LLAMA_ORDER, PLAN, random_adapter, tiny_llama
 
 from raflora.common.lora.adapter import initial_adapter
+from raflora.common.reports.preprocessing import PLAIN_TEXT, TEMPLATE, Preprocessing
 from raflora.worker.config import ModelConfig
+from raflora.worker.data.records.conversations import Instruction
+from raflora.worker.prompting import prompt_format_of
 from raflora.worker.scoring.general_questions import QUESTIONS, mentions_a_question
 from raflora.worker.trainer.checkpoint_files import CheckpointFiles
 from raflora.worker.trainer.checkpoints import Checkpoints
-from raflora.worker.trainer.general_chat import general_chat
+from raflora.worker.trainer.general_chat import general_chat, site_chat
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.replay.source import ReplaySource
+from raflora.worker.trainer.replay.writing import _Turns
 from raflora.worker.trainer.replay_step import divergence
 from raflora.worker.trainer.tasks.language import logit_tiles
 from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator
+from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.task import tokenizer_in
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import REPLAY_FILE
@@ -162,7 +168,32 @@ def test_a_general_question_is_asked_in_each_familys_template(source, family):
     asked = [{"role": "user", "content": "Why?"}]
     expected = tokenizer.apply_chat_template(asked, add_generation_prompt=True, enable_thinking=False, tokenize=False)
     assert "Be brief." in chat.beginning
-    assert tokenizer.decode(chat.prompt("Why?")).endswith(expected[expected.index("Why?") :])
+    prompt = tokenizer.decode(chat.prompt("Why?"))
+    assert expected[expected.index("Why?") :] in prompt
+    assert prompt.endswith(FAMILIES[family].answer.partition("{}")[0].rstrip(" ")), "the answer's text comes next"
+
+
+@pytest.mark.parametrize("family", ["Llama 3.1", "Mistral v0.3", "gpt-oss"])
+def test_a_question_without_punctuation_ends_at_its_templates_own_mark(source, family):
+    chat = general_chat(source.model, FAMILIES[family].tokenizer())
+    turns = _Turns(chat, Random(1))  # noqa: S311
+    wanted = iter(chat.tokens(" x" + chat.before_answer))
+    written = []
+    while not turns.is_answering:
+        written.append(turns.next_token([0 if turns._given else next(wanted)], [1.0]))
+    assert chat.tokenizer.decode(written).endswith(" x" + chat.before_answer)
+
+
+def test_records_without_the_chat_template_are_replayed_in_their_own_format(source):
+    used = Preprocessing(prompt_format=TEMPLATE, prompt_template="Q: {prompt}\nA:")
+    chat = site_chat(source.model, source.chat.tokenizer, used, "Be brief.")
+    tokens = Tokens(chat.tokenizer, source.model.folder)
+    asked = prompt_format_of(used, "Be brief.").full_template.format(prompt="Why?")
+    assert chat.prompt("Why?") == tokens.of_prompt(Instruction(asked, ""), "")
+    assert "\nA:" in chat.tokenizer.decode(replace(source, chat=chat).write().tokens[0])
+    bare = site_chat(source.model, chat.tokenizer, Preprocessing(prompt_format=TEMPLATE))
+    assert len(replace(source, chat=replace(bare, beginning="")).write())
+    assert site_chat(source.model, chat.tokenizer, Preprocessing(prompt_format=PLAIN_TEXT)) == source.chat
 
 
 @pytest.mark.parametrize("lack", [{"chat_template": False}, {"longest": 32}], ids=str)

@@ -246,6 +246,7 @@ class Agent:
             batch_size=handshake.batch_size,
             lists_token_layers=handshake.protection is Protection.SECURE,
             uses_replay=handshake.uses_replay,
+            initial_adapter=handshake.initial_adapter_digest,
         )
         loaded = await self._load_in_trainer(load)
         # Data that changed while it was being read gets no stamp, so no cached result can match it.

@@ -58,6 +58,7 @@ from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import (
     GENERATION,
     MAX_LINE_BYTES,
+    REFERENCE_FILE,
     SOCKET_OPTION,
     TEST,
     Answer,
@@ -95,6 +96,7 @@ if TYPE_CHECKING:
     from raflora.worker.trainer.measuring.retention import RetentionCheck
     from raflora.worker.trainer.model.adapter import AdaptedModel
     from raflora.worker.trainer.probed_model import ProbedModel
+    from raflora.worker.trainer.replay.source import ReplaySource
     from raflora.worker.trainer.replay_step import Conversations
     from raflora.worker.trainer.slice_training import SliceTask
     from raflora.worker.trainer.tasks.task import Preparation
@@ -124,6 +126,8 @@ class _Session:
     has_reference: bool = False  # as in ModelOrder
     reference: dict[Evaluate, list[Any]] = field(default_factory=dict)  # its hooks on the model, by its location
     chat: "GeneralChat | None" = None  # as the site asks; None unless the base model is a chat model
+    is_checked: bool = False  # the base model knows that format, so that its answers can be compared
+    replay_source: "ReplaySource | None" = None  # until it has written `replay`
     replay: "Conversations | None" = None
     checks: "dict[str, RetentionCheck]" = field(default_factory=dict)  # by the beginning of their prompts
 
@@ -326,22 +330,22 @@ class _Trainer:
             num_groups=data.count_units(per_person=True),
             batched_examples=self._batched_examples(session, request.batch_size) if request.batch_size else 0,
             token_layers=token_layers,
-            is_chat_model=session.chat is not None,
+            is_chat_model=session.is_checked,
             prompting=_pin_prompting(session, request),
         )
 
     def _with_chat(self, session: _Session, request: Load, base_folder: Path) -> _Session:
         """Add a chat model's format, and its conversations if the federation uses replay."""
         from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
-        from raflora.worker.trainer.general_chat import site_chat  # noqa: PLC0415
-        from raflora.worker.trainer.replay.source import BATCH, ReplaySource, log_limits  # noqa: PLC0415
+        from raflora.worker.trainer.general_chat import can_be_checked, site_chat  # noqa: PLC0415
+        from raflora.worker.trainer.replay.source import ReplaySource, log_limits  # noqa: PLC0415
 
         config = session.config
         data = session.data
-        asked = prompt_format_of(data.preprocessing, config.data.system_message, data.prompt_defaults)
         tokenizer = getattr(session.preparation, "tokenizer", None)
-        chat = site_chat(session.model, tokenizer, asked, base_folder) if asked else None
-        session = replace(session, chat=chat)
+        chat = site_chat(session.model, tokenizer, data.preprocessing, config.data.system_message, data.prompt_defaults)
+        is_checked = chat is not None and can_be_checked(session.model, tokenizer, base_folder)
+        session = replace(session, chat=chat, is_checked=is_checked)
         if not request.uses_replay or config.evaluator:
             return session
         log_limits(
@@ -350,13 +354,33 @@ class _Trainer:
         if chat is None:
             return session
         source = ReplaySource(session.model, chat, client_id_of(config.name), data.train, self._group or SINGLE_PROCESS)
+        if request.initial_adapter:
+            return replace(session, replay_source=replace(source, initial_adapter=request.initial_adapter))
+        return replace(session, replay=self._conversations_of(source, session))
+
+    def _with_initial_adapters_replay(self, session: _Session) -> _Session:
+        """Let a warm start's adapter write the conversations. It arrives only with the first task."""
+        from raflora.worker.trainer.replay.source import log_missing_teacher  # noqa: PLC0415
+
+        if (source := session.replay_source) is None:
+            return session
+        if not (session.config.state_dir / REFERENCE_FILE).exists():
+            log_missing_teacher()
+            return session
+        self._load_slice(locate_reference(session.config.state_dir))
+        self._session = replace(session, replay_source=None, replay=self._conversations_of(source, session))
+        return self._session
+
+    def _conversations_of(self, source: "ReplaySource", session: _Session) -> "Conversations":
+        from raflora.worker.trainer.replay.source import BATCH  # noqa: PLC0415
+
         replay, _ = MicroBatch(halvings=session.halvings).fit(
-            self._synchronized(partial(source.stored_in, config.state_dir)),
+            self._synchronized(partial(source.stored_in, session.config.state_dir)),
             batch_size=max(BATCH, session.answer_batch),
             doing="writing conversations for replay",
             device=str(session.model.device),
         )
-        return replace(session, replay=replay)
+        return replay
 
     def _batched_examples(self, session: _Session, batch_size: int) -> int:
         """Return Loaded.batched_examples. Packing makes fewer examples than there are records, and documents more."""
@@ -433,6 +457,8 @@ class _Trainer:
         session = self._session_for(request)
         if session.config.evaluator:
             raise InvalidRequest("trainer: Train, but this worker is an evaluator and holds no training data")
+        if request.plan.uses_replay and request.privacy is None:
+            session = self._with_initial_adapters_replay(session)
         files = self._checkpoint_files(request, session)
         train = training_for(request.privacy, session.data)
         group = self._group or SINGLE_PROCESS
@@ -749,14 +775,14 @@ class _Trainer:
         return Evaluated(sample.num_records, sums={ANSWER_SCORES: sample.total(before=before, after=after)})
 
     def _check_retention(self, request: CheckRetention) -> Evaluated:
-        from raflora.worker.trainer.general_chat import general_chat  # noqa: PLC0415
+        from raflora.worker.trainer.general_chat import site_chat  # noqa: PLC0415
         from raflora.worker.trainer.measuring.retention import BATCH, RetentionCheck  # noqa: PLC0415
 
         session = self._load_slice(request.given)
         model = session.model
         chat = session.chat
         if chat and not request.has_system_message:
-            chat = general_chat(model, chat.tokenizer)
+            chat = site_chat(model, chat.tokenizer, session.data.preprocessing)
         if chat is None:
             raise InvalidRequest("trainer: CheckRetention, but this is no chat model")
         check = session.checks.setdefault(chat.beginning, RetentionCheck(model, chat))

@@ -3,7 +3,7 @@
 import json
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from math import ceil
@@ -22,6 +22,7 @@ from raflora.worker.scoring.general_questions import mentions_a_question
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.general_chat import GeneralChat
 from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.modes import adapters_off
 from raflora.worker.trainer.replay.writing import write_conversations
 from raflora.worker.trainer.replay_step import Conversations
 from raflora.worker.trainer_protocol import REPLAY_FILE
@@ -46,6 +47,7 @@ class ReplaySource:
     examples: Sequence[Example]  # only their number and their lengths are read
     group: Group = SINGLE_PROCESS  # all of its processes write the same conversations
     max_seconds: float = 180.0  # after these, no further batch begins
+    initial_adapter: str = ""  # the digest of a warm start's, which is loaded and writes; empty: the base model does
 
     def stored_in(self, state_dir: Path, batch: int = BATCH) -> Conversations:
         """Return the stored conversations. If they are missing, damaged or of another model, write them anew."""
@@ -64,14 +66,18 @@ class ReplaySource:
         wanted = min(_MAX_CONVERSATIONS, max(_MIN_CONVERSATIONS, len(self.examples) // _EXAMPLES_PER_CONVERSATION))
         seeds = [f"{self.site} {number}" for number in range(wanted)]
         deadline = time.monotonic() + self.max_seconds
-        say = partial(log.info, "the base model writes conversations for replay", of=wanted)
+        writer = "initial adapter" if self.initial_adapter else "base model"
+        say = partial(log.info, f"the {writer} writes conversations for replay", of=wanted)
         parts: list[Conversations] = []
         for done in range(0, wanted, batch):
             if parts and self.group.agree(int(time.monotonic() > deadline)):
                 log.warning("replay has fewer conversations because of its time limit", written=done, of=wanted)
                 break
             say(done=done)
-            parts.append(write_conversations(self.model, self.chat, seeds[done : done + batch], self._usual_length()))
+            with nullcontext() if self.initial_adapter else adapters_off(self.model.live, with_saved=True):
+                parts.append(
+                    write_conversations(self.model, self.chat, seeds[done : done + batch], self._usual_length())
+                )
         written = Conversations(**{name: torch.cat([vars(part)[name] for part in parts]) for name in vars(parts[0])})
         texts = self.chat.tokenizer.batch_decode(written.tokens[:, -written.is_answer.shape[1] :])
         usable = [
@@ -94,7 +100,8 @@ class ReplaySource:
 
     def _digest(self, conversations: Conversations) -> str:
         chat = self.chat
-        origin = _FORMAT, self.model.base_model_digest, chat.beginning, chat.before_answer, chat.before_question
+        teacher = self.model.base_model_digest + self.initial_adapter
+        origin = _FORMAT, teacher, chat.beginning, chat.before_answer, chat.before_question
         return digest_of(json.dumps(origin).encode() + save(vars(conversations)))
 
 
@@ -106,3 +113,8 @@ def log_limits(*, is_chat_model: bool, is_noised: bool) -> None:
     elif is_noised:
         why = "a private round adds up only clipped gradients of the records; personalization uses replay"
         log.warning("no replay in this site's rounds, so the global adapter may forget more", why=why)
+
+
+def log_missing_teacher() -> None:
+    """Say why a warm start has no replay. The base model's conversations would undo what its adapter knew."""
+    log.warning("no replay", why="no task has brought the initial adapter; a coordinator up to 0.10.0 sends none")

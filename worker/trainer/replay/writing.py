@@ -1,4 +1,4 @@
-"""The base model's own conversations, in which it writes both sides, as in Magpie (arXiv 2406.08464).
+"""A model's own conversations, in which it writes both sides, as in Magpie (arXiv 2406.08464).
 
 All have the same beginning and the same length, so none needs padding. No global random generator is used.
 """
@@ -15,7 +15,7 @@ from raflora.worker.trainer.general_chat import GeneralChat
 from raflora.worker.trainer.measuring.generation import default_generation_config
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.shared_tokens import shared_tokens
-from raflora.worker.trainer.modes import adapters_off, evaluation_mode
+from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.replay.openings import draw_opening
 from raflora.worker.trainer.replay_step import Conversations
 from raflora.worker.trainer.tasks.task import longest_input
@@ -32,14 +32,14 @@ _PLAUSIBLE = 0.02
 def write_conversations(model: AdaptedModel, chat: GeneralChat, seeds: Sequence[str], length: int) -> Conversations:
     """Write a conversation of about `length` tokens for each seed, in one batch."""
     recorder = _Recorder([_Turns(chat, Random(seed)) for seed in seeds])  # noqa: S311
-    beginning = chat.tokens(chat.beginning.rstrip(" "))  # a space belongs to the next word's token
+    # A space belongs to the next word's token. Without any markup, a stop token stands for the start of a text.
+    beginning = chat.tokens(chat.beginning.rstrip(" ")) or list(chat.ends[:1])
     beginnings = torch.tensor([beginning] * len(seeds), device=model.device)
     wanted = min(_MAX_TOKENS, max(_MIN_TOKENS + len(chat.tokens(chat.before_answer)), length - len(beginning)))
     room = min(wanted, longest_input(model.base) - len(beginning))
     settings = GenerationConfig(max_new_tokens=room, do_sample=False, use_cache=True)  # type: ignore[no-untyped-call]
     with (
         evaluation_mode(model.live),
-        adapters_off(model.live, with_saved=True),
         default_generation_config(model.base),
         shared_tokens(model.base),
     ):
@@ -64,7 +64,7 @@ class _Turns:
     def __init__(self, chat: GeneralChat, random: Random) -> None:
         self._chat = chat
         self._random = random
-        self._given = deque(self._tokens_after(chat.beginning.rstrip(" "), chat.beginning + draw_opening(random)))
+        self._given = deque(chat.tokens_after(chat.beginning.rstrip(" "), chat.beginning + draw_opening(random)))
         self._is_assistant = False
         self._tokens_left = _QUESTION_TOKENS
 
@@ -78,7 +78,8 @@ class _Turns:
         if self._given:
             return self._given.popleft()
         token = candidates[0] if self._is_assistant else self._sampled(candidates, probabilities)
-        if token in self._chat.ends or not self._tokens_left:
+        ends = self._chat.ends if self._is_assistant else self._chat.question_ends
+        if token in ends or not self._tokens_left:
             self._end_turn()
             return self._given.popleft() if self._given else token
         self._tokens_left -= 1
@@ -98,12 +99,8 @@ class _Turns:
         chat = self._chat
         self._is_assistant = not self._is_assistant
         markup = chat.before_answer if self._is_assistant else chat.before_question + draw_opening(self._random)
-        self._given.extend(self._tokens_after("a", "a" + markup))
+        self._given.extend(chat.tokens_after("a", "a" + markup))
         self._tokens_left = _ANSWER_TOKENS if self._is_assistant else _QUESTION_TOKENS
-
-    def _tokens_after(self, start: str, text: str) -> list[int]:
-        """Tokenize a text's rest in its context, since some tokenizers put a space before a first word."""
-        return self._chat.tokens(text)[len(self._chat.tokens(start)) :]
 
 
 class _Recorder(LogitsProcessor):
