@@ -2,10 +2,11 @@
 
 from raflora.common.tasks import TASKS
 
+TOKEN_ACCURACY = "token_accuracy"  # noqa: S105
 WHOLE_ANSWERS = "whole_answers"
 """The fraction of a language model's answers in which every token is the most likely one (an exact greedy match)."""
 SHARES = frozenset(
-    {"accuracy", "accuracy_norm", "exact_match", "token_accuracy", WHOLE_ANSWERS, "f1", "precision", "recall"}
+    {"accuracy", "accuracy_norm", "exact_match", TOKEN_ACCURACY, WHOLE_ANSWERS, "f1", "precision", "recall"}
     | {"win_rate"}
 )
 """Metrics that are a fraction (0 to 1) of all examples, tokens or entities."""

@@ -115,6 +115,7 @@ class LocalEvaluation:
     loss: float
     num_examples: int
     tempered_losses: tuple[float, ...] = ()  # for a classifier (common/reports/calibration.py)
+    metrics: Mapping[str, float] = field(default_factory=dict, kw_only=True)  # all that a worker would report
 
 
 @dataclass(frozen=True)

@@ -188,7 +188,8 @@ class TorchWork:
         score = (
             float(self._text_scores(chosen).mean()) if spec.is_encoder_decoder else outcome.metrics.get(spec.score, 0.0)
         )
-        return LocalEvaluation(score, outcome.metrics["eval_loss"], len(chosen), outcome.tempered_losses)
+        metrics = outcome.metrics
+        return LocalEvaluation(score, metrics["eval_loss"], len(chosen), outcome.tempered_losses, metrics=metrics)
 
     def judge(
         self, adapter: Adapter, examples: Indices, *, scaling: float, remainder: Remainder = NO_REMAINDER

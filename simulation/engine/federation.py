@@ -314,7 +314,7 @@ class _FederationDriver:
             examples = EvaluationSet("validation", clients[name].validation)
             scaling = setup.manifest.scaling(assignment.rank)
             found = setup.work.evaluate(got.adapter, examples, scaling=scaling, remainder=got.remainder)
-            evaluation = Evaluation(found.num_examples, {LOSS: found.loss})
+            evaluation = Evaluation(found.num_examples, {**found.metrics, LOSS: found.loss})
             self.ask(SubmitEvaluation(name, token, opened.number, opened.attempt, got.digest, evaluation))
 
     def _add_noised_sums(self, opened: OpenRound, callbacks: RoundCallbacks) -> None:

@@ -3,17 +3,21 @@
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from math import ceil
 
 from raflora.common.lora.adapter import Adapter
+from raflora.common.telemetry.metric_names import TOKEN_ACCURACY
 from raflora.coordinator.aggregation.method import MethodOptions
-from raflora.simulation.clients.local_work import ExampleScores, LocalTask, LocalWork, WorkDiverged
+from raflora.simulation.clients.local_work import EvaluationSet, ExampleScores, LocalTask, LocalWork, WorkDiverged
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.population import SimulatedClient
+from raflora.worker.agent.personalization.local_pass.candidates import MAX_SCORED_RECORDS
 from raflora.worker.agent.personalization.local_pass.plan import (
     FRACTIONS,
     Choice,
     SiteAdapter,
     choose_by_loss,
+    for_what_is_left,
     interpolated,
     untrained,
 )
@@ -33,20 +37,31 @@ class SimulatedSite:
     def personalize(
         self, received: SiteAdapter, own: Stage, alone: Stage | None
     ) -> tuple[Choice, Mapping[Kept, SiteAdapter]]:
-        """Return the choice and the candidates. These lack an adapter whose training has diverged."""
+        """Return the choice and the candidates. These lack an adapter that is not needed or has diverged."""
+        found = {Kept.TOGETHER: received}
         try:
-            update = self.train(received, own)
-            losses = {each: self._losses(self.candidate(received, update, each)) for each in FRACTIONS}
+            losses = {0.0: self._losses(received)}
+            choice = Choice(Kept.TOGETHER)
+            if (needed := self.for_what_is_left(received, own)) is not None:
+                update = self.train(received, needed)
+                losses = {each: self._losses(self.candidate(received, update, each)) for each in FRACTIONS}
+                choice = choose_by_loss(losses)
+                found[Kept.HOME] = self.candidate(received, update, choice.fraction)
         except WorkDiverged:
-            return Choice(Kept.TOGETHER), {Kept.TOGETHER: received}
-        choice = choose_by_loss(losses)
-        found = {Kept.TOGETHER: received, Kept.HOME: self.candidate(received, update, choice.fraction)}
+            return Choice(Kept.TOGETHER), found
         if alone is not None:
             with suppress(WorkDiverged):
                 baseline = self.train_alone(alone, received.rank)
-                choice = choose_by_loss(losses, self._losses(baseline))
+                choice = choose_by_loss(losses, self._losses(baseline)) if losses[0.0] else choice
                 found[Kept.ALONE] = baseline
         return choice, found
+
+    def for_what_is_left(self, received: SiteAdapter, stage: Stage) -> Stage | None:
+        """Return the pass that the client still needs, if any. Raises WorkDiverged."""
+        train = self.client.train
+        sample = EvaluationSet("validation", train[:: ceil(len(train) / MAX_SCORED_RECORDS)])
+        found = self.work.evaluate(received.adapter, sample, scaling=self.scaling, remainder=received.remainder)
+        return for_what_is_left(stage, found.metrics[TOKEN_ACCURACY])
 
     def train_alone(self, stage: Stage, global_rank: int) -> SiteAdapter:
         """Train from the base model. Raises WorkDiverged."""

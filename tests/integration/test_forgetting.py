@@ -6,9 +6,11 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from chat_base import chat_of, save_chat_base
+from chat_base import chat_of, save_chat_base, teach
 from coordinators import serving
 from gguf_servers import free_port
+from peft import LoraConfig, get_peft_model
+from transformers import AutoModelForCausalLM
 
 import raflora
 from raflora.cli.joining.join import JoinOptions, ensure_settings
@@ -19,6 +21,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker import egress
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
+from raflora.worker.scoring.general_questions import QUESTIONS
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 SETTINGS = ("rounds.num_rounds=1", "adapter.global_rank=8", "evaluation.scored_answers=0")
@@ -91,6 +94,29 @@ def test_with_replay_the_model_learns_its_task_and_keeps_its_answers(base):
     assert main(["personalize", "a", "--again"]) == 0
     assert Path("a/replay.safetensors").exists()
     assert kept_by("a/home")["kept"] == [4, 0, 0]
+
+
+@pytest.mark.parametrize("packing", ["false", "true"])
+def test_a_site_whose_records_are_learned_makes_no_local_pass(base, packing, capfd):
+    own = [f"data.packing={packing}", "data.max_length=256"]
+    asyncio.run(federate(base, "a", *ONE_SITE, *LONG_ROUND, "training.replay=false", own=own))
+    assert not list(Path("a").glob("home-work/*/home-*"))
+    capfd.readouterr()
+    assert main(["personalize", "a", "--format=json"]) == 0
+    gain = json.loads(capfd.readouterr().out)
+    assert gain["kept"] == "together"
+    assert "needs no local pass" in gain["sentence"]
+    assert [each.text for each in raflora.load("a").predict(ASKED[:2])] == ["ok", "ok"]
+
+
+def test_replay_keeps_what_a_warm_starts_adapter_knew_and_not_what_the_base_model_said(base):
+    def refusing(layers):
+        return get_peft_model(layers, LoraConfig(r=8, lora_alpha=8, target_modules="all-linear", task_type="CAUSAL_LM"))
+
+    teach(refusing(AutoModelForCausalLM.from_pretrained(base)), base, "sorry").save_pretrained("earlier")
+    asyncio.run(federate(base, "a", *ONE_SITE, *LONG_ROUND, options=["--from-adapter=earlier"], own=["home=off"]))
+    asked = [*(each.text for each in QUESTIONS[:8]), *ASKED[:2]]
+    assert [each.text for each in raflora.load("out").predict(asked)] == ["sorry"] * 8 + ["ok"] * 2
 
 
 @pytest.mark.nightly

@@ -17,6 +17,7 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     Choice,
     SiteAdapter,
     choose_by_loss,
+    for_what_is_left,
     interpolated,
     plan_for,
     reconsidered,
@@ -176,3 +177,9 @@ def test_a_missing_baseline_is_no_zero_and_word_overlap_no_percentage():
     assert "%" not in shown
     assert "Local-only" not in shown
     assert "no higher than the best constant answer" in shown
+
+
+@pytest.mark.parametrize(("accuracy", "rate"), [(0.5, 1e-3), (0.9, 1e-3), (0.94, 5e-4), (0.98, None), (1.0, None)])
+def test_the_pass_gets_the_less_of_the_rate_the_more_of_the_sites_records_is_learned(accuracy, rate):
+    stage = for_what_is_left(plan_for([replace(ROUND, local_steps=4)], 96).own, accuracy)
+    assert (stage and stage.plan.learning_rate) == (rate and pytest.approx(rate))

@@ -13,7 +13,9 @@ from raflora.worker.scoring.totals import constant_total, metric_for
 from raflora.worker.trainer.measuring.answer_scoring import Questionnaire
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, losses_by_record
 from raflora.worker.trainer.model.adapter import AdaptedModel
-from raflora.worker.trainer_protocol import TEST, UNDIVIDED, UNFINISHED, VALIDATION, Evaluate, Evaluated
+from raflora.worker.trainer.tasks.subsets import subset_of
+from raflora.worker.trainer.training import evaluate
+from raflora.worker.trainer_protocol import TEST, TRAINED, UNDIVIDED, UNFINISHED, VALIDATION, Evaluate, Evaluated
 
 _VALIDATION_SHARE = 1 / 3
 _Record = list[int]  # the indices of its examples
@@ -22,6 +24,8 @@ _Record = list[int]  # the indices of its examples
 def held_out_scores(request: Evaluate, model: AdaptedModel, tests: TestData, pace: EvaluationOptions) -> Evaluated:
     """Return the losses of the request's part. Test records are also answered, unless they are plain text."""
     data = tests.data
+    if request.part == TRAINED:
+        return _on_training_examples(model, tests, request.plan.max_examples, pace)
     validation, test = divided(data, tests.seed)
     parts = {VALIDATION: validation, TEST: test, UNDIVIDED: [*validation, *test]}
     records = parts[request.part][: request.plan.max_examples]
@@ -52,3 +56,13 @@ def divided(data: LocalData, seed: int) -> tuple[Sequence[_Record], Sequence[_Re
     chosen = {index for unit in random.sample(units, ceil(_VALIDATION_SHARE * len(units))) for index in unit}
     random.shuffle(records)
     return [each for each in records if each[0] in chosen], [each for each in records if each[0] not in chosen]
+
+
+def _on_training_examples(model: AdaptedModel, tests: TestData, most: int, pace: EvaluationOptions) -> Evaluated:
+    train = tests.data.train
+    sample = subset_of(train, range(0, len(train), ceil(len(train) / most)))
+    collator = tests.preparation.collator
+    found = evaluate(
+        model, sample, collator=collator, memory_batch=pace.memory_batch, report=pace.report, group=pace.group
+    )
+    return Evaluated(len(sample), found.metrics)

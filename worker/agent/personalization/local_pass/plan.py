@@ -23,6 +23,8 @@ from raflora.worker.agent.personalization.selection import Adapter as Kept
 # the further it goes, the more the adapter forgets of the other sites' records.
 FRACTIONS = (0.0, 0.5, 0.75)
 USUAL_FRACTION = 0.5
+_LEARNED = 0.02  # with this share of wrong tokens, a pass gains less than it destroys of the other sites' facts
+_UNLEARNED = 0.1  # from this share on, it takes the rounds' whole learning rate
 _MIN_STEPS = 128  # a small site has had little weight in the global adapter, and needs more than one short pass
 _MAX_PASSES = 2
 _LONG_BASELINE = 400  # steps; beyond these, its rate grows with them, because Muon's step shrinks with their root
@@ -78,6 +80,17 @@ def plan_for(rounds: Sequence[TrainingPlan], num_examples: int, max_pass_steps: 
     alone = max(steps, repeated + sum(plan.local_steps for plan in rounds))
     factor = min(_MAX_RATE_FACTOR, max(1.0, alone / _LONG_BASELINE))
     return LocalPlan(own=single_run(task, rate, steps), alone=single_run(task, factor * rate, alone))
+
+
+def for_what_is_left(stage: Stage, token_accuracy: float) -> Stage | None:
+    """Return the pass of a site on whose training records the global adapter is so accurate, or None if it needs none.
+
+    Muon's steps are as long on records that are already fitted, and then only disturb what the adapter knows.
+    """
+    share_of_rate = round(min(1.0, (1 - token_accuracy - _LEARNED) / (_UNLEARNED - _LEARNED)), 1)
+    if share_of_rate <= 0:
+        return None
+    return replace(stage, plan=replace(stage.plan, learning_rate=share_of_rate * stage.plan.learning_rate))
 
 
 def local_steps(num_examples: int, batch_size: int) -> int:

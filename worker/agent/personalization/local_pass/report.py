@@ -22,6 +22,7 @@ from raflora.worker.trainer_protocol import UNFINISHED, Evaluated
 
 _LIMIT = "max_personalization_seconds"
 SHORTENED = f"The local pass took only {{}} of its {{}} steps, because of {_LIMIT}."
+NOTHING_LEFT = "The global adapter gets {:.1%} of your training answers' tokens right, so it needs no local pass."
 RAISED_RANK = "Without a limit, it trains rank {} if that fits, which can take longer than the rank of the rounds."
 NO_MEMORY = "Rank {} does not fit in memory, so the local pass trains rank {}."
 LOWER_RANK = "The local pass trained only rank {} of {}."
@@ -38,13 +39,15 @@ _FORGOTTEN = {
 _USE_GLOBAL = "For questions on the other sites' topics, use the global adapter: `adapter` in the state folder."
 
 
-def time_sentence(own: Stage, alone: Stage | None, seconds_per_step: float, *, is_cut: bool) -> str:
+def time_sentence(own: Stage | None, alone: Stage | None, seconds_per_step: float, *, is_cut: bool) -> str:
     """Say how long the training will take at the speed of the federation's rounds, and whether the limit cuts it."""
-    first = own.plan.local_steps * seconds_per_step
-    words = f"Your model takes about {approximate_duration(first)} of training"
+    first = own.plan.local_steps * seconds_per_step if own else 0.0
+    words = (
+        f"Your model takes about {approximate_duration(first)} of training" if own else "Your model needs no training"
+    )
     if alone is not None:
-        total = first + alone.plan.local_steps * seconds_per_step
-        words += f", or {approximate_duration(total)} in all with the local-only baseline"
+        total = approximate_duration(first + alone.plan.local_steps * seconds_per_step)
+        words += f", or {total} in all with the local-only baseline" if own else f", and the baseline about {total}"
     limit = "The local-only baseline is left out because of" if is_cut else "To limit the training, set"
     return f"{words}. Scoring takes extra time. {limit} {_LIMIT}."
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter
+from raflora.common.telemetry.metric_names import TOKEN_ACCURACY
 from raflora.worker.agent.final_adapter import read_result
 from raflora.worker.agent.personalization.answer_page import write_compared_answers
 from raflora.worker.agent.personalization.context import PersonalizationContext
@@ -26,6 +27,7 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     Choice,
     SiteAdapter,
     choose_by_loss,
+    for_what_is_left,
     interpolated,
     plan_for,
     reconsidered,
@@ -40,7 +42,7 @@ from raflora.worker.agent.profiling.measurement import FILE_NAME as PROBE_FILE
 from raflora.worker.agent.profiling.measurement import read_probe
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.config import WorkerConfig
-from raflora.worker.trainer_protocol import TEST, UNDIVIDED, VALIDATION, Evaluate, Evaluated
+from raflora.worker.trainer_protocol import TEST, TRAINED, UNDIVIDED, VALIDATION, Evaluate, Evaluated
 
 _PHASE = "training on at home"  # a released log event
 _NO_SPEED = "This site has trained no round, so its speed is unknown, and max_personalization_seconds cannot apply."
@@ -81,16 +83,17 @@ class LocalPass:
         return Candidates(self._context, self._folder, received.scaling, raised_rank)
 
     async def _run(self) -> Gain:
-        own, alone = self._stages()
+        planned, alone = self._stages()
+        own = await self._for_what_is_left(planned)
         is_cut = self._compares and alone is None
         if not self._context.past.plans:
             self._progress.answer(_NO_SPEED)
         elif self._model is None:
             words = report.time_sentence(own, alone, self._context.seconds_per_step, is_cut=is_cut)
-            is_raised = self._rank > self._received.lora_rank
+            is_raised = own is not None and self._rank > self._received.lora_rank
             self._progress.answer(f"{words} {report.RAISED_RANK.format(self._rank)}" if is_raised else words)
-        choice = await self._personalize(own)
-        if self._rank < self._global_rank:
+        choice = await (self._personalize(own) if own else self._keep_global_adapter())
+        if own and self._rank < self._global_rank:
             self._notes.append(report.LOWER_RANK.format(self._rank, self._global_rank))
         if self._context.output.name == HOME:
             ready = report.ready_sentence(choice)
@@ -127,11 +130,29 @@ class LocalPass:
             self._notes.append(report.SHORTENED.format(own.plan.local_steps, plan.own.plan.local_steps))
         if not self._compares:
             return own, None
-        fits = own.plan.local_steps + plan.alone.plan.local_steps <= max_steps
-        if fits or self._candidates.is_trained(Kept.ALONE, plan.alone):
-            return own, plan.alone
+        alone = plan.alone
+        if context.past.federation.is_warm:  # replay would teach it the initial adapter's answers
+            alone = replace(alone, plan=replace(alone.plan, uses_replay=False))
+        fits = own.plan.local_steps + alone.plan.local_steps <= max_steps
+        if fits or self._candidates.is_trained(Kept.ALONE, alone):
+            return own, alone
         self._notes.append(report.NO_TIME)
         return own, None
+
+    async def _for_what_is_left(self, stage: Stage) -> Stage | None:
+        if self._candidates.is_trained(Kept.HOME, stage):
+            return stage
+        accuracy = (await self._candidates.score(self._received, TRAINED)).metrics[TOKEN_ACCURACY]
+        if (needed := for_what_is_left(stage, accuracy)) is None:
+            self._notes = [
+                report.NOTHING_LEFT.format(accuracy),
+                *(note for note in self._notes if note == report.NO_TIME),
+            ]
+        return needed
+
+    async def _keep_global_adapter(self) -> Choice:
+        self._losses = {0.0: await self._validation_losses(self._received) if self._compares else ()}
+        return Choice(Kept.TOGETHER)
 
     async def _personalize(self, stage: Stage) -> Choice:
         try:
@@ -141,8 +162,7 @@ class LocalPass:
                 self._losses[fraction] = await self._validation_losses(located)
         except TaskFailed as error:
             self._drop_diverged(Kept.HOME, error)
-            self._losses = {0.0: await self._validation_losses(self._received) if self._compares else ()}
-            return Choice(Kept.TOGETHER)
+            return await self._keep_global_adapter()
         choice = choose_by_loss(self._losses)
         await self._store(Kept.HOME, start, update, choice.fraction)
         return choice
@@ -188,7 +208,8 @@ class LocalPass:
         except TaskFailed as error:
             self._drop_diverged(Kept.ALONE, error)
             return choice
-        self._notes.append(report.FEWER_PASSES)
+        if Kept.HOME in self._located:
+            self._notes.append(report.FEWER_PASSES)
         if self._context.past.federation.is_warm:
             self._notes.append(report.WARM_START)
         return choose_by_loss(self._losses, losses)
