@@ -23,6 +23,8 @@
     short_rounds.py    planned rounds, compared with fixed ones
     data_sizes.py      recipes 4 and 5, compared with pooled training and two baselines
     real_sources.py    the records of that benchmark
+    site_models.py     the model that each site takes home, compared with training alone and pooled
+    facts.py           right answers on a site's own and on the other sites' facts (invented_facts.py)
     testbed*.py        the small language model and the sites of these three
     private_language.py  what limits a private language model on that testbed
     bleu.py            BLEU of a simulated federation on E2E

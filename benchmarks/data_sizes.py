@@ -1,7 +1,7 @@
 """A language model's recipes beside pooled training and two baselines: `python -m benchmarks.data_sizes DATA`.
 
-The real sites of a source (real_sources.py) train the testbed (testbed.py) for three passes, which recipe 5 may
-double. An arm is one of
+The real sites of a source (real_sources.py) train the testbed (testbed.py) for three passes, to which recipe 5
+may add. An arm is one of
 
   pooled RATE     one machine with all records at the global rank: AdamW with warmup and linear decay
   alone RATE      each site does that with its own records at its own rank, and is scored on its own records
@@ -15,6 +15,7 @@ The last two take `secure`, changes such as `aggregation.momentum=0` or `weight_
   dp-site         the largest site trains with DP-SGD at epsilon 8, which fixes the rounds at nine
   full-rate       with dp-site: its AdamW has the whole learning rate, as in release 0.7.0
   unit-rows       a slice's lora_A has rows of unit length, as in recipe 5
+  then=PASSES     when the run has finished, the operator continues it up to so many
   slow-link       transfers take about as long, relative to training, as those and the aggregation of an 8B model
 
 Otherwise, transfers take no time.
@@ -43,8 +44,10 @@ from raflora.common.recipe.defaults import RecipeChoice
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import default_settings, round_lengths
+from raflora.coordinator.federation.requests import ChangeTraining
+from raflora.coordinator.federation.step import step
 from raflora.coordinator.global_adapter.merging import report_from_json
-from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.manifest import Manifest, training_of
 from raflora.simulation.clients.local_work import EvaluationSet, LocalTask, LocalUpdate
 from raflora.simulation.data.population import SimulatedClient, pooled_client
 from raflora.simulation.engine.federation import Setup, initialize_federation, privacy_of, publish_next
@@ -58,6 +61,7 @@ from raflora.worker.trainer.quiet import silence_libraries
 
 PASSES = 3
 HOLDOUT = 0.1  # of a site's records, as by default
+_THEN = "then="
 _FIXED_ROUNDS = 9
 _BATCH_SIZE = 8
 _HELD_OUT = 600  # validation records, and as many test records
@@ -118,10 +122,14 @@ def federate(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) ->
     setup = Setup(manifest, _shuffled(sites) if "iid" in words else sites, work, speeds=speeds)
     checkpoint = initialize_federation(setup).checkpoint
     evaluated = {}
+    continued = [float(word.removeprefix(_THEN)) for word in words if word.startswith(_THEN)]
     while not checkpoint.is_over:
         checkpoint = publish_next(setup, checkpoint).checkpoint
         if checkpoint.state.is_evaluation_due:
             evaluated[checkpoint.state.round] = checkpoint.adapter
+        if checkpoint.state.has_finished and continued:
+            request = ChangeTraining(training_of(manifest.training), {}, passes=continued.pop())
+            checkpoint = replace(checkpoint, state=step(checkpoint.state, request, checkpoint.now).state)
     if checkpoint.state.is_paused:
         raise SystemExit(f"{kind}: {checkpoint.state.pause_reason}")
     best = checkpoint.state.best
@@ -162,13 +170,15 @@ def manifest_of(bed: Testbed, kind: str, words: Sequence[str], global_rank: int)
     settings["rounds"] |= {"num_rounds": _FIXED_ROUNDS} if "dp-site" in words else {}
     settings["rounds"] |= tomllib.loads(round_lengths(TASK)) if kind == "recipe-5" else {}
     constants = []
-    for name, change in tomllib.loads("\n".join(word for word in words if "=" in word)).items():
+    for name, change in tomllib.loads(
+        "\n".join(word for word in words if "=" in word and not word.startswith(_THEN))
+    ).items():
         if name in settings:
             settings[name] |= change
         else:
             constants.append(f"{name}={change}")
     if settings["rounds"].get("max_passes", 0) <= settings["rounds"]["passes"]:  # no evaluation could extend the run
-        settings["rounds"]["evaluate_every"] = 0
+        settings["rounds"].setdefault("evaluate_every", 0)
     config = CoordinatorConfig.model_validate({"name": "testbed", **settings})
     constants += ["unit_rows=1"] * ("unit-rows" in words)
     manifest = Manifest.of(config, bed.work.spec, bed.work.base_model_digest)

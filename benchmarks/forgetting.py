@@ -1,6 +1,7 @@
 """What a chat model forgets, with and without replay: `python -m benchmarks.forgetting DATA`.
 
-Three sites of ranks 4, 8 and 16 train SmolLM2-135M-Instruct at the global rank 16, and the first makes its local pass.
+Three sites of ranks 4, 8 and 16 train SmolLM2-135M-Instruct at the global rank 16, with a linear decay.
+The first then makes a local pass at the whole rate.
 
   quickstart    the README's chats, in six passes at three times the default learning rate
   medquad       800 questions of three websites, in three passes
@@ -14,10 +15,8 @@ import json
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
@@ -26,13 +25,11 @@ from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
 from benchmarks.data_sizes import federate, manifest_of
 from benchmarks.site_model_tables import CHAT_MODEL
-from benchmarks.testbed_sites import TASK, Testbed
+from benchmarks.testbed_sites import Testbed, as_chat, load_chats
 from benchmarks.unseen_questions import UNSEEN
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.simulation.clients.distribution import AdapterDistributor
-from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.partition import Indices
-from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.local_pass import SimulatedSite
 from raflora.simulation.engine.personalization import rounds_of
 from raflora.worker.agent.personalization.local_pass.plan import (
@@ -42,14 +39,10 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     plan_for,
     untrained,
 )
-from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.data.loading import load_data
 from raflora.worker.trainer.general_chat import general_chat
 from raflora.worker.trainer.measuring.retention import RetentionCheck
-from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer.tasks.task import tokenizer_in
-from raflora.worker.trainer_protocol import ModelOrder
 
 _RANKS = (4, 8, 16)
 _SETTINGS = {
@@ -101,7 +94,7 @@ def _run(study: _Study, arm: str) -> dict[str, Any]:
     bed = study.bed
     if arm == "base":
         return {"models": {"base": _figures(study, untrained(bed.work.spec, rank=1, global_rank=1))}}
-    words = [*study.settings, "rounds.adapt_to_size=false", *arm.split()[1:]]
+    words = [*study.settings, "rounds.adapt_to_size=false", 'training.decay="linear"', *arm.split()[1:]]
     manifest = manifest_of(bed, "recipe-5", words, max(_RANKS))
     started = time.process_time()
     for client in bed.sites if manifest.training.replay else ():
@@ -138,25 +131,13 @@ def _figures(study: _Study, model: SiteAdapter) -> dict[str, Any]:
 def _load(data: Path, source: str) -> _Study:
     sites = _banks() if source == "quickstart" else _websites(data)
     math = list(map(_as_chat, _rows(data / "gsm8k/test.jsonl")[:_MATH_PROBLEMS]))
-    splits = [*(split for site in sites.values() for split in site), math]
-    order = ModelOrder(TASK, (), ("all-linear",), (), lora_rank=max(_RANKS), seed=0)
-    model = load_model(ModelConfig(path=CHAT_MODEL, device="cpu"), order)
-    with TemporaryDirectory() as folder:
-        file = Path(folder) / "records.jsonl"
-        file.write_text("".join(json.dumps(chat) + "\n" for split in splits for chat in split))
-        config = DataConfig(train=str(file), test=str(file), batch_by_length=True)  # as joining sets it
-        preparation = model.task.prepare(model.folder, model.base, model.labels, config)
-        examples = load_data(config, preparation, seed=0, offline=True, task=TASK).train
-    assert len(examples) == sum(map(len, splits)), "the sites are ranges of the records"
-    ranges = [np.arange(*ends) for ends in pairwise(np.cumsum([0, *map(len, splits)]))]
-    clients = [
-        SimulatedClient(name, rank, train, np.arange(0), test)
-        for name, rank, train, test in zip(sites, _RANKS, ranges[:-1:2], ranges[1::2], strict=True)
-    ]
+    train, test = zip(*sites.values(), strict=True)
+    # No round is evaluated, so the first site's validation split can hold the problems.
+    bed, model = load_chats([*train, math, [], [], *test], dict(zip(sites, _RANKS, strict=True)))
     chat = general_chat(model, tokenizer_in(model.folder))
     assert chat is not None
-    bed = Testbed(TorchWork(model, Examples(examples, (), preparation.collator)), clients, ())
-    return _Study(bed, _SETTINGS[source], ranges[-1], RetentionCheck(model, chat), RetentionCheck(model, chat, UNSEEN))
+    checks = RetentionCheck(model, chat), RetentionCheck(model, chat, UNSEEN)
+    return _Study(bed, _SETTINGS[source], bed.sites[0].validation, *checks)
 
 
 def _banks() -> dict[str, tuple[_Chats, _Chats]]:
@@ -179,7 +160,7 @@ def _rows(file: Path) -> _Chats:
 
 
 def _as_chat(row: dict[str, Any]) -> dict[str, Any]:
-    return {"messages": [{"role": "user", "content": row["question"]}, {"role": "assistant", "content": row["answer"]}]}
+    return as_chat(row["question"], row["answer"])
 
 
 if __name__ == "__main__":

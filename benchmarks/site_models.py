@@ -104,7 +104,7 @@ def run(bed: Testbed, arm: str) -> dict[str, Any]:
     if kind == "base":
         return {"sites": {site.client_id: _trivial_figures(bed, site) for site in bed.sites}}
     is_long = "long" in words
-    steps = [_total_steps(site, RECIPE_5.max_passes if is_long else PASSES) for site in bed.sites]
+    steps = [_total_steps(site, 2 * PASSES if is_long else PASSES) for site in bed.sites]
     core_rank = GLOBAL_RANK if kind == "alone-muon" else 0
     checkpoints = _CHECKPOINTS if is_long else 1
     train = partial(trained_alone, bed, rate=float(words[0]), core_rank=core_rank, checkpoints=checkpoints)
@@ -216,6 +216,7 @@ def _figures(bed: Testbed, site: SimulatedClient, model: SiteAdapter, *, with_ot
     splits = {"validation": site.validation, "test": site.test, **({"others": others} if with_others else {})}
     scores = {name: SimulatedSite(bed.work, site).scores(model, examples) for name, examples in splits.items()}
     means = {name: np.mean(each.losses) for name, each in scores.items()} | {"right": scores["test"].outcomes.mean()}
+    means |= {"others_right": scores["others"].outcomes.mean()} if with_others else {}
     return {"records": site.num_examples, "rank": site.rank, **{k: round(float(v), 4) for k, v in means.items()}}
 
 

@@ -1,15 +1,17 @@
 """Industries of MultiDoGO as sites that teach the testbed (testbed.py) to write intents and slots as JSON."""
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Sized
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
 
 from benchmarks import testbed
+from benchmarks.site_model_tables import CHAT_MODEL
 from raflora.common.lora.adapter import Adapter
 from raflora.common.recipe.defaults import defaults_of
 from raflora.coordinator.config import CoordinatorConfig
@@ -20,7 +22,7 @@ from raflora.simulation.data.population import SimulatedClient
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import load_data
 from raflora.worker.trainer.activation_cache import keep_frozen
-from raflora.worker.trainer.model.adapter import load_model
+from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
 from raflora.worker.trainer_protocol import ModelOrder
 
 TASK = "causal-lm"
@@ -76,9 +78,26 @@ def load_splits(
         preparation, loaded = keep_frozen(model, preparation, replace(loaded, test=()))
     examples = loaded.train
     assert len(examples) == len(pairs), "the sites are ranges of the records"
-    ranges = [np.arange(*ends) for ends in pairwise(np.cumsum([0, *map(len, splits)]))]
-    sites = [SimulatedClient(name, ranks[name], *ranges[number :: len(ranks)]) for number, name in enumerate(ranks)]
-    return Testbed(work(model, Examples(examples, (), preparation.collator)), sites, pairs)
+    return Testbed(work(model, Examples(examples, (), preparation.collator)), _sites_of(splits, ranks), pairs)
+
+
+def load_chats(splits: Sequence[Sequence[Mapping[str, Any]]], ranks: Mapping[str, int]) -> tuple[Testbed, AdaptedModel]:
+    """Load the chat model as it is published, with its template. `splits` is that of `load_splits`, with chats."""
+    order = ModelOrder(TASK, (), ("all-linear",), (), lora_rank=max(ranks.values()), seed=0)
+    model = load_model(ModelConfig(path=CHAT_MODEL, device="cpu"), order)
+    with TemporaryDirectory() as folder:
+        file = Path(folder) / "records.jsonl"
+        file.write_text("".join(json.dumps(chat) + "\n" for split in splits for chat in split))
+        config = DataConfig(train=str(file), test=str(file), batch_by_length=True)  # as joining sets it
+        preparation = model.task.prepare(model.folder, model.base, model.labels, config)
+        examples = load_data(config, preparation, seed=0, offline=True, task=TASK).train
+    assert len(examples) == sum(map(len, splits)), "the sites are ranges of the records"
+    return Testbed(TorchWork(model, Examples(examples, (), preparation.collator)), _sites_of(splits, ranks), ()), model
+
+
+def as_chat(question: str, answer: str) -> dict[str, Any]:
+    """Return a record with one turn of each side."""
+    return {"messages": [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]}
 
 
 def default_config(rounds: Mapping[str, Any]) -> CoordinatorConfig:
@@ -89,6 +108,11 @@ def default_config(rounds: Mapping[str, Any]) -> CoordinatorConfig:
     return CoordinatorConfig.model_validate(
         {"name": "testbed", "rounds": {"evaluate_every": 0, "min_clients": len(SHARES), **rounds}, **settings}
     )
+
+
+def _sites_of(splits: Sequence[Sized], ranks: Mapping[str, int]) -> list[SimulatedClient]:
+    ranges = [np.arange(*ends) for ends in pairwise(np.cumsum([0, *map(len, splits)]))]
+    return [SimulatedClient(name, ranks[name], *ranges[number :: len(ranks)]) for number, name in enumerate(ranks)]
 
 
 def _pairs(file: Path, site: str, count: int) -> list[testbed.Pair]:

@@ -1,0 +1,179 @@
+"""Right answers on a site's own and on the other sites' facts: `python -m benchmarks.facts`.
+
+The facts are invented (invented_facts.py), and asked in wordings that were never trained.
+Every site has the global rank.
+
+  clinics   three sites with 40 chats each train SmolLM2-135M-Instruct as it is published, at rank 16. A tenth is held
+            out. An answer is right if it has the fact's values. The patients' numbers are asked as they were trained.
+  lists     six sites with --facts prices, durations and rooms in all train the testbed (testbed.py), at rank 32.
+            An answer is right if all of its tokens are.
+
+An arm is `default`, with any words of data_sizes.py such as `secure`, or `pooled RATE PASSES` for one machine with all
+records and AdamW. Constants are chosen on seeds from 100 on.
+Results are appended to a file as they arrive, and a later run omits those that it finds there.
+"""
+
+import argparse
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from math import ceil
+from pathlib import Path
+from statistics import fmean
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from benchmarks import invented_facts, testbed
+from benchmarks.common.report import print_table
+from benchmarks.common.resumable_arms import run_missing_arms
+from benchmarks.common.unpadded_work import UnpaddedWork
+from benchmarks.data_sizes import HOLDOUT, federate, pairs_by_site, trained_alone
+from benchmarks.site_model_tables import CHAT_MODEL
+from benchmarks.testbed_sites import GLOBAL_RANK, Testbed, as_chat, load_chats, load_splits
+from benchmarks.unseen_questions import UNSEEN
+from raflora.common.recipe.defaults import RECIPE_5
+from raflora.common.telemetry.logs import set_up_logs
+from raflora.coordinator.watching.verdict import ended_too_early
+from raflora.simulation.clients.distribution import AdapterDistributor
+from raflora.simulation.data.population import pooled_client
+from raflora.simulation.engine.local_pass import SimulatedSite
+from raflora.simulation.engine.personalization import rounds_of
+from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter, plan_for
+from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.scoring.general_questions import QUESTIONS
+from raflora.worker.trainer.general_chat import general_chat
+from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate
+from raflora.worker.trainer.measuring.retention import BATCH, RetentionCheck
+from raflora.worker.trainer.model.adapter import write_adapter
+from raflora.worker.trainer.quiet import silence_libraries
+from raflora.worker.trainer.tasks.task import tokenizer_in
+
+_CLINICS_RANK = 16
+_ANSWER_TOKENS = 32
+
+_Figures = dict[str, Any]  # under "right", the share of each site's facts
+
+
+@dataclass(frozen=True)
+class _Study:
+    bed: Testbed
+    figures: Callable[[SiteAdapter], _Figures]
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Run the arms, and print all results of the file."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--source", choices=("clinics", "lists"), default="lists")
+    parser.add_argument("--facts", type=int, default=180, help="of the lists, at all sites together")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
+    parser.add_argument("--arms", nargs="*", default=["default", "pooled 1e-3 6"])
+    parser.add_argument("--results", type=Path, default=Path("runs/facts.jsonl"))
+    given = parser.parse_args(arguments)
+    silence_libraries()
+    set_up_logs("text", "error")
+    for seed in given.seeds:
+        with TemporaryDirectory() as folder:
+            if given.source == "clinics":
+                setting, study = {"model": CHAT_MODEL, "facts": 18}, _clinics(seed)
+            else:
+                setting, study = {"model": testbed.MODEL, "facts": given.facts}, _lists(seed, given.facts, Path(folder))
+            setting = {"source": given.source, **setting, "seed": seed}
+            rows = run_missing_arms(given.results, setting, given.arms, partial(_run, study, seed))
+    headings = ("source", "facts", "arm", "seed", "passes", "global", "own", "others'")
+    print_table(headings, [[*(str(row[key]) for key in headings[:5]), *map(_percent, shares_in(row))] for row in rows])
+
+
+def shares_in(row: dict[str, Any]) -> tuple[float, float, float]:
+    """Return the right answers of the global adapter, and of the sites' models on their own and the others' facts."""
+    shared = row["global"]["right"]
+    models = {name: row["sites"].get(name, row["global"])["right"] for name in shared}
+    others = [right[other] for name, right in models.items() for other in right if other != name]
+    return fmean(shared.values()), fmean(right[name] for name, right in models.items()), fmean(others)
+
+
+def _percent(share: float) -> str:
+    return f"{100 * share:.0f} %"
+
+
+def _run(study: _Study, seed: int, arm: str) -> dict[str, Any]:
+    """Return the figures of the global adapter, and of each site's model that differs from it."""
+    bed = study.bed
+    kind, *words = arm.split()
+    rank = bed.sites[0].rank
+    started = time.process_time()
+    if kind == "pooled":
+        everyone = replace(pooled_client(bed.sites), rank=rank)
+        passes = int(words[1])
+        steps = passes * ceil(everyone.num_examples / RECIPE_5.batch_size)
+        (model,) = trained_alone(bed, everyone, float(words[0]), steps=steps)
+        return {"passes": passes, "global": study.figures(model), "sites": {}}
+    finished = federate(bed, "recipe-5", [f"rounds.seed={seed}", *words], rank)
+    seconds = round(time.process_time() - started)
+    state = finished.checkpoint.state
+    got = AdapterDistributor(finished.setup.manifest, finished.checkpoint.adapter).for_rank(rank)
+    received = SiteAdapter(got.adapter, got.remainder)
+    sites = {}
+    for site in bed.sites:
+        choosing = replace(site, validation=site.validation[: ceil(HOLDOUT / 3 * site.num_examples)])
+        stage = plan_for(rounds_of(finished, site), site.num_examples).own
+        choice, found = SimulatedSite(bed.work, choosing).personalize(received, stage, None)
+        if choice.kept is not Kept.TOGETHER:
+            sites[site.client_id] = study.figures(found[choice.kept])
+    return {
+        "passes": state.training and round(state.training.passes or 0, 2),
+        "rounds": state.round,
+        "best_round": state.result_round,
+        "ended_too_early": ended_too_early(state) is not None,
+        "training_seconds": seconds,
+        "global": study.figures(received),
+        "sites": sites,
+    }
+
+
+def _lists(seed: int, num_facts: int, folder: Path) -> _Study:
+    splits = [pairs_by_site(testbed.MODEL, records) for records in invented_facts.price_lists(seed, num_facts)]
+    ranks = dict.fromkeys(sorted(splits[0]), GLOBAL_RANK)
+    bed = load_splits([split[name] for split in splits for name in ranks], ranks, folder, work=UnpaddedWork)
+
+    def figures(model: SiteAdapter) -> _Figures:
+        scores = {site.client_id: SimulatedSite(bed.work, site).scores(model, site.test) for site in bed.sites}
+        return {"right": {name: round(fmean(each.outcomes), 4) for name, each in scores.items()}}
+
+    return _Study(bed, figures)
+
+
+def _clinics(seed: int) -> _Study:
+    clinics = invented_facts.clinics(seed)
+    chats: dict[str, list[dict[str, Any]]] = {}
+    for record in clinics.chats:
+        chats.setdefault(record.site, []).append(as_chat(record.prompt, record.response))
+    cut = round(HOLDOUT * len(clinics.chats) / len(chats))
+    train, held_out = [own[cut:] for own in chats.values()], [own[:cut] for own in chats.values()]
+    bed, loaded = load_chats([*train, *held_out, *held_out], dict.fromkeys(chats, _CLINICS_RANK))
+    chat = general_chat(loaded, tokenizer_in(loaded.folder))
+    assert chat is not None
+    general = RetentionCheck(loaded, chat, [*QUESTIONS, *UNSEEN])
+    writer = DecodingOptions(chat.tokenizer, _ANSWER_TOKENS, chat.ends)
+    asked = [*clinics.facts, *clinics.numbers]
+    prompts = [chat.prompt(each.text) for each in asked]
+
+    def figures(model: SiteAdapter) -> _Figures:
+        write_adapter(loaded, model.adapter, scaling=1.0, remainder=model.remainder)
+        cuts = CutTexts(is_deferred=True)
+        answers = generate(loaded, prompts, writer=writer, batch=BATCH, report=lambda *_: None, cuts=cuts)
+        wrong = {each.text: text for each, text in zip(asked, answers, strict=True) if not each.is_answered_by(text)}
+        facts = {site: [each.text not in wrong for each in clinics.facts if each.site == site] for site in chats}
+        kept = general.measure()
+        return {
+            "right": {site: round(fmean(own), 4) for site, own in facts.items()},
+            "numbers": [sum(each.text not in wrong for each in clinics.numbers), len(clinics.numbers)],
+            "general": [sum(kept.kept), sum(kept.base)],
+            "wrong_facts": {each.text: wrong[each.text] for each in clinics.facts if each.text in wrong},
+        }
+
+    return _Study(bed, figures)
+
+
+if __name__ == "__main__":
+    main()
