@@ -245,9 +245,11 @@ class RoundsConfig(Section):
     unless `num_rounds`, `training.local_steps`, `training.warmup_steps` or a `training.local_epochs` other than 1 is
     set. With client sampling, a site makes only its `fraction` of them."""
     max_passes: float | None = Field(default=None, ge=0.001, le=10_000)
-    """With `passes`, double them, up to this number, if the validation loss has fallen by 5 % during their second
-    third. It needs evaluations, and does not apply with a time limit, a privacy budget, the rule for few records, or
-    passes that were changed during the run. `raflora init` writes 6 for language models, unless you give `--passes`."""
+    """With `passes`, add half as many again whenever the held-out records have clearly improved during their second
+    third, until an average record has been trained this often. Unless `training.decay` is `cooldown`, the passes double
+    by the loss alone, and not with few records. It needs evaluations, and does not apply with a time limit, a privacy
+    budget, or passes that were changed during the run. `raflora init` writes 12 for language models, unless you give
+    `--passes`."""
     overhead_share: float | None = Field(default=None, ge=0.01, le=0.9)
     """With `passes`, the share of the time that transfers and aggregation may take. A larger share gives more and
     shorter rounds, and more traffic. The default is 0.25 with `training.optimizer = "muon"`, and otherwise 0.1."""
@@ -263,8 +265,8 @@ class RoundsConfig(Section):
     `raflora init` sets it for language models."""
     adapt_to_size: bool = False
     """With `passes`, let sites that have fewer than 768 records in all use drift correction in place of server
-    momentum, with up to 1.8 times the learning rate and about as many times the passes. `raflora init` sets it for
-    language models, unless you give `--passes`."""
+    momentum, and up to three times the usual learning rate. Unless `training.decay` is `cooldown`, the rate and the
+    passes grow with the number of sites instead. `raflora init` sets it for language models."""
     num_rounds: int | None = Field(default=None, ge=1, le=100_000)
     """Number of training rounds, in place of `passes`. `raflora set rounds.num_rounds=N` and rollbacks change it until
     you edit it here."""
@@ -450,10 +452,12 @@ class TrainingConfig(Section):
 
     learning_rate: float = Field(gt=0, le=10)
     """Learning rate in the first round. Later rounds follow the schedule in `decay`."""
-    decay: Literal["linear", "cosine", "constant"] = "linear"
-    """Learning rate schedule across rounds. The learning rate does not decay within a round."""
+    decay: Literal["linear", "cosine", "constant", "cooldown"] = "linear"
+    """Learning rate schedule across rounds. `cooldown` holds the rate and lowers it linearly during the last third, so
+    that added rounds continue like a longer run; `raflora init` writes it for language models. The learning rate does
+    not decay within a round."""
     final_fraction: float = Field(default=0.1, gt=0, le=1)
-    """Learning rate of the last round as a fraction of `learning_rate`, for the `linear` and `cosine` schedules."""
+    """Learning rate of the last round as a fraction of `learning_rate`, unless the schedule is `constant`."""
     local_steps: int = Field(default=0, ge=0)
     """Number of local optimizer steps per round. 0: train for `local_epochs` instead."""
     local_epochs: float = Field(default=1.0, gt=0)

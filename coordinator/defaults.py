@@ -81,6 +81,11 @@ _TRAINING = """\
 learning_rate = {rate}              # decays linearly to 10 % of this value over the rounds
 local_epochs = 1
 """
+_COOLDOWN = """\
+learning_rate = {rate}
+decay = "cooldown"                # the rate falls to 10 % during the last third of the run
+local_epochs = 1
+"""
 _ADAMW = """\
 batch_size = 32
 """
@@ -102,13 +107,13 @@ _REPLAY = """\
 replay = true                     # a chat model keeps its general knowledge; see `raflora docs forgetting`
 """
 _MAX_PASSES = """
-max_passes = {passes:<20} # the run makes up to this many if its validation loss clearly falls"""
+max_passes = {passes:<20} # the run makes up to this many while held-out records clearly improve"""
 _MIN_RECORDS = """
 min_records = {records:<19} # per round, at all sites together; a smaller round lists more of its words"""
 _SKIPPING = """
 skip_small_sites = true           # a small site trains in only some rounds, with the same passes"""
 _SIZING = """
-adapt_to_size = true              # with a few hundred records, the coordinator may raise passes and learning_rate"""
+adapt_to_size = true              # with a few hundred records, the coordinator may raise the usual learning_rate"""
 _MOMENTS = """\
 core_merge = "moments"            # average each input direction over the sites that have data in it
 """
@@ -210,7 +215,7 @@ def render(
         _CLIPPING,
     )
     training = (
-        _TRAINING.format(rate="1e-3"),
+        (_COOLDOWN if row.max_passes else _TRAINING).format(rate="1e-3"),
         (_ADAPTER_MUON if row.optimizer == "muon" else _MUON).format(batch_size=row.batch_size),
         _EPOCH_PARTS.format(parts=row.parts) if row.parts > 1 else "",
     )
@@ -260,9 +265,8 @@ def round_lengths(task: str, recipe: RecipeChoice = "5", *, has_own_passes: bool
     """Return the further lines of [rounds], each after a line break, that say how the rounds are planned."""
     row = new_defaults(task, recipe)
     smallest = _MIN_RECORDS.format(records=row.min_round_records) if row.min_round_records else ""
-    adapts = row.optimizer == "muon" and not has_own_passes
-    most = _MAX_PASSES.format(passes=row.max_passes) if adapts else ""
-    return most + smallest + _SKIPPING * row.skips_small_sites + _SIZING * adapts
+    most = _MAX_PASSES.format(passes=row.max_passes) if row.max_passes and not has_own_passes else ""
+    return most + smallest + _SKIPPING * row.skips_small_sites + _SIZING * (row.optimizer == "muon")
 
 
 def private_rounds(num_classes: int, passes: float | None = None) -> str:

@@ -39,7 +39,7 @@ from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.common.tasks import task_spec
-from raflora.common.telemetry.metric_names import LOSS, POOLED
+from raflora.common.telemetry.metric_names import LOSS, POOLED, TOKEN_ACCURACY
 from raflora.common.text.durations import parse_duration
 from raflora.common.text.text_files import read_text
 from raflora.coordinator.aggregation.closed_form_head import with_identity_hidden_layers
@@ -653,7 +653,12 @@ def _planning_of(source: Manifest | CoordinatorConfig) -> Planning:
         min_records=source.rounds.min_records or None,
         few_records=int(recipe.few_records) if adapts else None,
         max_passes=source.rounds.max_passes,
+        trains_until_learned=_trains_until_learned(source),
     )
+
+
+def _trains_until_learned(source: Manifest | CoordinatorConfig) -> bool:
+    return source.training.decay == "cooldown" and uses_adapter_muon(source)
 
 
 def _stopping_of(source: Manifest | CoordinatorConfig) -> StoppingRules:
@@ -661,6 +666,7 @@ def _stopping_of(source: Manifest | CoordinatorConfig) -> StoppingRules:
     metric = evaluation.metric_of(source.model.task)
     is_private = source.aggregation.protection is Protection.PRIVATE
     has_fallback = metric in POOLED and source.model.task != "custom" and not is_private
+    is_by_default = not (evaluation.metric or evaluation.patience or evaluation.min_delta) and metric == LOSS
     return StoppingRules(
         # Noise would decide which adapter is the best one.
         metric="" if is_private and evaluation.source != "central" else metric,
@@ -670,6 +676,8 @@ def _stopping_of(source: Manifest | CoordinatorConfig) -> StoppingRules:
         patience=evaluation.patience,
         tie_metric=LOSS if metric != LOSS else "",
         fallback_metric=LOSS if has_fallback else "",
+        # The loss rises as a model grows sure of itself, also while it still learns facts.
+        second_metric=TOKEN_ACCURACY if _trains_until_learned(source) and is_by_default else "",
     )
 
 

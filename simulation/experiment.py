@@ -28,7 +28,7 @@ from raflora.worker.config import Device
 # The sections whose settings an arm may override.
 ARM_SECTIONS = ("model", "data", "clients", "rounds", "training", "privacy", "home")
 PRESET_SECTIONS = ("adapter", "aggregation", "recipe")  # an arm with a preset may also override these
-Decay = Literal["linear", "cosine", "constant"]
+Decay = Literal["linear", "cosine", "constant", "cooldown"]
 _METRIC_NAMES = {"whole_answers": "exact match", "r2": "R²", "rouge_l": "ROUGE-L"}
 # The tasks whose records do not have exactly one class.
 WITHOUT_CLASSES = frozenset(name for name, spec in TASKS.items() if spec.target not in (Target.CLASS, Target.UNKNOWN))

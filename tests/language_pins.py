@@ -88,6 +88,10 @@ def _of_0_10_0(*changes):
     return _of_0_8_9({"rounds": rounds, "aggregation": aggregation, "training": training}, *changes)
 
 
+def _of_0_11_0(*changes):
+    return _of_0_10_0({"rounds": {"max_passes": 12}, "training": {"decay": "cooldown"}}, *changes)
+
+
 _PRIVATE = {
     "model": SETTINGS_OF_0_8_9["model"],
     "adapter": {"target_modules": ["q_proj", "down_proj"], "global_rank": 4},
@@ -110,6 +114,10 @@ CASES = {  # the sites' records, and the settings
     "0.10.0, large model": (_UNEQUAL, _of_0_10_0({"aggregation": _SUMS})),
     "0.10.0, uncompressed": (_UNEQUAL, _of_0_10_0(_UNCOMPRESSED, {"rounds": {"max_passes": None}})),
     "0.10.0, private": (_UNEQUAL, _PRIVATE),
+    "0.11.0": (_UNEQUAL, _of_0_11_0()),
+    "0.11.0, secure, few records": (_UNEQUAL, _of_0_11_0({"aggregation": _SECURE})),
+    "0.11.0, large model": (_UNEQUAL, _of_0_11_0({"aggregation": _SUMS})),
+    "0.11.0, uncompressed": (_UNEQUAL, _of_0_11_0(_UNCOMPRESSED, {"rounds": {"max_passes": None}})),
 }
 _NUM_RECORDS = 216
 _VALIDATION = 4  # records per site, where a case is evaluated

@@ -20,9 +20,10 @@ from raflora.simulation.engine.timing import Speed, timing_of
 SITES = {ADA: (20_000, 1.0), BOB: (5_000, 30.0), CEM: (2_000, 30.0)}  # records, and records per second
 
 
-def settings_with(local_steps=0, optimizer="adamw", momentum=0.0, **rounds):
+def settings_with(local_steps=0, optimizer="adamw", momentum=0.0, decay="linear", **rounds):
     rounds = {"passes": 3, "min_clients": 3, "round_deadline_seconds": 1e7, **rounds}
     training = {"learning_rate": 1e-3, "batch_size": 8, "local_steps": local_steps, "optimizer": optimizer}
+    training |= {"decay": decay, "epoch_parts": 3 if decay == "cooldown" else 1}
     model = {"base_model": "tiny", "task": "causal-lm"}
     adapter = {"target_modules": ["q_proj"], "global_rank": 2}
     adapter |= {"core": True, "download": "whole"} if momentum else {}
@@ -33,7 +34,7 @@ def settings_with(local_steps=0, optimizer="adamw", momentum=0.0, **rounds):
         rounds=rounds,
         training=training,
         aggregation={"momentum": momentum},
-        recovery={"max_rollbacks": 3},
+        recovery={"max_rollbacks": 3} | ({"usual_learning_rate": 1e-3} if decay == "cooldown" else {}),
     )
 
 
@@ -47,6 +48,7 @@ class Run:
         self.overhead = overhead
         self.now = 0.0
         self.loss_after = None  # the validation loss as a function of the passes so far
+        self.metrics_after = lambda _: {}  # likewise, any other metrics
         self.missed_evaluation = None  # the round that the last site fails to evaluate
         self.sites = {}
         self.positions = defaultdict(float)  # by site and round
@@ -79,7 +81,10 @@ class Run:
         return self.positions[name, self.state.adapter_round]
 
     def _evaluate(self, names, *, is_missed):
-        given = {"evaluation": Evaluation(10, {LOSS: self.loss_after(self.passes(ADA))})} if self.loss_after else {}
+        given = {}
+        if self.loss_after:
+            passes = self.passes(ADA)
+            given = {"evaluation": Evaluation(10, {LOSS: self.loss_after(passes), **self.metrics_after(passes)})}
         *others, last = names
         self.ask(*(evaluates(name, **given) for name in others))
         self.ask(*([fails(last), claims(last), fails(last)] if is_missed else [evaluates(last, **given)]))

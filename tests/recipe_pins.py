@@ -92,7 +92,7 @@ def pinned_plans():
         for protection in _protections_of(task, name):
             if corrects_drift and protection != "plain":
                 continue
-            config = _config(task, protection, spec, {"drift_correction": corrects_drift})
+            config = _config(task, protection, spec, {"drift_correction": corrects_drift, "decay": "linear"})
             manifest = replace(Manifest.of(config, spec, ""), recipe_name=name)
             head = Head("0" * 64, skew_factor=0.5) if config.adapter.head == "closed-form" else Head(counted=("a",))
             plans = [manifest.plan(number, "ada", head=head, num_sites=5) for number in (1, 2)]

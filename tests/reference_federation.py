@@ -4,8 +4,8 @@ Every rule that decides the global adapter is written out, with its constants an
 computes the same adapter up to rounding (tests/unit/test_language_pins.py). Only four things come from its code: the
 initial adapter, the download, the order of a site's records, and the conversations that the base model writes.
 
-Left out are the compression of changes, secure aggregation, clipping, the planning of rounds, skipped rounds, the rule
-for few records, and the local pass. docs/explanation/method.md has those, and the reasons.
+Left out are the compression of changes, secure aggregation, clipping, the planning of rounds, added passes, skipped
+rounds, the rule for few records, and the local pass. docs/explanation/method.md has those, and the reasons.
 """
 
 from dataclasses import dataclass
@@ -57,7 +57,8 @@ def federate(model, examples, collator, manifest, sites):
     earlier = adapter
     last_round = {site.client_id: {} for site, _ in sites}
     for number in range(1, num_rounds + 1):
-        rate = LEARNING_RATE * (1 - (1 - FINAL_FRACTION) * (number - 1) / (num_rounds - 1))
+        left = min(1, (num_rounds - number) / (num_rounds / 3))  # of the cooldown, which takes the last third
+        rate = LEARNING_RATE * (FINAL_FRACTION + (1 - FINAL_FRACTION) * left)
         rate *= sqrt(min(1, 20 / num_rounds))  # the noise of many rounds adds up
         updates = []
         weights = []

@@ -19,7 +19,7 @@ BENCHMARKS = "benchmarks/README.md"
 SMALL = ("real.csv", "vision.csv")
 POOLED = "Pooled training"
 FEDAVG = ("FedAvg", "FedAvg, then our local fine-tuning")
-# The rows `default` of site-models.jsonl have these settings. If `init` changes, rename those rows and run them again.
+# The rows `default` of facts.jsonl and run-length.jsonl have these settings. If `init` changes, run them again.
 MEASURED_DEFAULT = {
     "adapter": {
         "download": "whole",
@@ -31,6 +31,7 @@ MEASURED_DEFAULT = {
     "aggregation": {"shrinkage": "sqrt-share", "step_weights": "balanced", "momentum": "auto", "max_change": 4.0},
     "training": {
         "learning_rate": 1e-3,
+        "decay": "cooldown",
         "local_epochs": 1,
         "batch_size": 8,
         "optimizer": "muon",
@@ -38,7 +39,7 @@ MEASURED_DEFAULT = {
         "replay": True,
     },
 }
-MEASURED_ROUNDS = {"passes": 3, "max_passes": 6, "min_records": 256, "skip_small_sites": True, "adapt_to_size": True}
+MEASURED_ROUNDS = {"passes": 3, "max_passes": 12, "min_records": 256, "skip_small_sites": True, "adapt_to_size": True}
 
 
 def measured(name):

@@ -6,6 +6,7 @@ from raflora.cli.planning.cost import PlanInputs, plan_federation, training_seco
 from raflora.common.recipe.round_plan import evaluation_interval, plan_rounds
 from raflora.common.tasks import CUSTOM
 from raflora.coordinator.federation.state import Client
+from raflora.coordinator.federation.transitions.extension import most_passes
 from raflora.coordinator.federation.transitions.sizing import sized, sizing_sentence
 from raflora.coordinator.federation.workload import initial_workload
 from raflora.coordinator.manifest import passes_of, rules_of
@@ -15,7 +16,7 @@ _UNKNOWN = (
     "--tokens-per-second."
 )
 _EXTENSION = (
-    "The figures are for {passes:g} passes. If the validation loss clearly falls, the run makes up to {most:g} "
+    "The figures are for {passes:g} passes. While held-out records clearly improve, the run makes up to {most:.3g} "
     "(rounds.max_passes), with up to {times:.2g} times the time and traffic."
 )
 
@@ -28,14 +29,15 @@ def with_sized_training(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]
         return inputs, ()
     is_known = all(site.knows_examples for site in inputs.sites)
     records = [site.profile.num_examples for site in inputs.sites if is_known]
-    training = sized(rules.training, rules.planning, records)
+    training = sized(rules.training, rules, records)
+    passes = training.passes or 0.0
+    most = 0.0 if rules.finish_in_seconds else most_passes(rules.planning, training, records)
+    notes = (_EXTENSION.format(passes=passes, most=most, times=most / passes),) if most > passes else ()
     if not training.has_few_records:
-        passes = training.passes or 0.0
-        most = 0.0 if rules.finish_in_seconds else rules.planning.max_passes or 0.0
-        return inputs, (_EXTENSION.format(passes=passes, most=most, times=most / passes),) if most > passes else ()
+        return inputs, notes
     config = config.model_copy(update={"rounds": config.rounds.model_copy(update={"passes": training.passes})})
     note = f"{sizing_sentence(training, sum(records)).capitalize()}. The times omit that correction."
-    return replace(inputs, config=config, has_few_records=True), (note,)
+    return replace(inputs, config=config, has_few_records=True), (note, *notes)
 
 
 def with_planned_rounds(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]]:

@@ -69,7 +69,6 @@ _SEES_UPDATES = (
 )
 _PROPOSES = "Differential privacy is on: joining proposes epsilon {:g} to each site. It takes three organizations.\n"
 _NO_RANKS = "The sites' ranks are ignored: every site trains the same core matrix per layer (`raflora docs ranks`).\n"
-_FEW_RECORDS = "The coordinator adapts the training to a few hundred records, but --recipe 4 may then end better.\n"
 _SHARES_OWN_MODEL = (
     "Warning: this is a site's own model, which was trained on its records without noise. Every site will receive it."
 )
@@ -134,7 +133,7 @@ class UpdateOptions:
     Implies --secure-aggregation."""
     passes: Passes = None
     """Passes over each site's records, which the coordinator divides into rounds. The default depends on the task.
-    If you give it, the training is not adapted to few records."""
+    If you give it, the coordinator adds no passes."""
     recipe: RecipeChoice = "5"
     """How the rank slices of a language model (causal-lm) are trained. Recipe 4 suits workers up to 0.6.0
     (`raflora docs recipes`). Other tasks, and private federations, have only one recipe."""
@@ -142,7 +141,7 @@ class UpdateOptions:
     """The rank of the global adapter. The default follows from the model. A lower one trains faster on a CPU, and
     can learn less."""
     learning_rate: Annotated[float | None, Parameter(validator=Number(gt=0, lte=10))] = None
-    """The learning rate of the first round. The default suits most runs, but one of a few steps needs a higher one."""
+    """The learning rate of the first round. A language model's default grows by itself if the records are few."""
 
 
 def init(
@@ -221,8 +220,6 @@ def _write_settings(settings: Path, text: str, model: str) -> None:
 
 def _notes_on(settings: Mapping[str, Any]) -> Iterator[str]:
     aggregation = settings["aggregation"]
-    if settings["rounds"].get("adapt_to_size"):
-        yield _FEW_RECORDS
     yield _SEES_SUMS if aggregation.get("masked") else _SEES_UPDATES
     if "epsilon" in aggregation:
         yield _PROPOSES.format(aggregation["epsilon"])

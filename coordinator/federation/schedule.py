@@ -2,8 +2,8 @@
 
     rate(n) = learning_rate (final_fraction + (start_fraction - final_fraction) left(n))
 
-`left` falls from 1 in `first_round` to 0 in the last round. Every change restarts it at the fraction reached so far, so
-the rate never jumps unless the change asks for that.
+`left` falls from 1 in `first_round` to 0 in the last round, but with a cooldown only during the last third of the run.
+Every change restarts it at the fraction reached so far, so the rate never jumps unless the change asks for that.
 """
 
 from dataclasses import dataclass, replace
@@ -18,7 +18,7 @@ class Training:
     """The hyperparameters of local training. The first six are those of `[training]`."""
 
     learning_rate: float
-    decay: Literal["linear", "cosine", "constant"]
+    decay: Literal["linear", "cosine", "constant", "cooldown"]
     final_fraction: float
     local_steps: int
     local_epochs: float
@@ -44,6 +44,8 @@ class Training:
                 return self.start_fraction
             case "linear":
                 left = 1.0 - done
+            case "cooldown":
+                left = min(1.0, (1.0 - done) * max(1.0, 3 * span / num_rounds))
             case "cosine":
                 left = (1.0 + cos(pi * done)) / 2.0
         return self.final_fraction + (self.start_fraction - self.final_fraction) * left
@@ -55,6 +57,17 @@ class Training:
     def continued(self, first_round: int, *, like: int, num_rounds: int) -> "Training":
         """Return the schedule that starts in `first_round` at the rate of round `like` out of `num_rounds`."""
         return replace(self, first_round=first_round, start_fraction=self.fraction(like, num_rounds))
+
+    def in_longer_run(self, first_round: int, num_rounds: int) -> "Training":
+        """Return the schedule that starts in `first_round` at the rate of a run that had always had so many rounds."""
+        whole = replace(self, first_round=1, start_fraction=1.0)
+        return whole.continued(first_round, like=first_round, num_rounds=num_rounds)
+
+    def until(self, first_round: int, *, before: int, num_rounds: int) -> "Training":
+        """Return the schedule from `first_round` on, for a run whose rounds change from `before` to `num_rounds`."""
+        if self.decay == "cooldown" and num_rounds > before:
+            return self.in_longer_run(first_round, num_rounds)
+        return self.continued(first_round, like=first_round, num_rounds=before)
 
 
 @dataclass(frozen=True)

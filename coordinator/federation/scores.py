@@ -139,7 +139,7 @@ def best_after(
     if best is not None and _is_comparable(best, stopping):
         # Identical predictions can give sums that differ in their last digits because of rounding.
         is_tie = bool(stopping.tie_metric) and isclose(value, best.value, rel_tol=1e-9)
-        if is_tie or not _is_better(value, best.value, stopping):
+        if is_tie or not (_is_better(value, best.value, stopping) or _holds_second(record, stopping, history)):
             evaluations_since = best.evaluations_since + 1
             if not (is_tie and _wins_tie(record, best, stopping, history)):
                 return replace(best, evaluations_since=evaluations_since)
@@ -256,6 +256,17 @@ def _wins_tie(record: RoundRecord, best: Best, stopping: StoppingRules, history:
     rule = replace(stopping, metric=stopping.tie_metric)
     before = next((counted_value(r, rule) for r in reversed(history) if r.number == best.round), nan)
     return counted_value(record, rule) < before  # False if either value is NaN
+
+
+def _holds_second(record: RoundRecord, stopping: StoppingRules, history: Sequence[RoundRecord]) -> bool:
+    """Return whether no earlier adapter leads in the second metric by more than a single record could cause."""
+    rule = replace(stopping, metric=stopping.second_metric)
+    if not rule.metric or isnan(own := counted_value(record, rule)):
+        return False
+    earlier = (each for each in history if each.number < record.number and not each.is_discarded)
+    compared = (each for each in earlier if are_comparable(each, record, is_central=rule.is_central))
+    margin = 1 / max(1, counted_examples(record, rule))
+    return not any(counted_value(each, rule) > own + margin for each in compared)
 
 
 def _tracked_values(record: RoundRecord, stopping: StoppingRules) -> list[tuple[float, int]]:

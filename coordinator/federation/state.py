@@ -92,6 +92,7 @@ class StoppingRules:
     patience: int = 0  # evaluations without an improvement before stopping; 0: never stop early
     tie_metric: str = ""  # breaks ties, lower is better; empty (as in older journals): the earlier adapter wins
     fallback_metric: str = ""  # is minimized instead, until `metric` is measured for the first time
+    second_metric: str = ""  # a share; a later adapter also becomes the best one unless this has fallen
 
 
 @dataclass(frozen=True)
@@ -123,6 +124,7 @@ class Planning:
     min_records: int | None = None  # per round, at all sites together
     few_records: int | None = None  # below it, transitions/sizing.py applies
     max_passes: float | None = None  # up to which transitions/extension.py raises the passes
+    trains_until_learned: bool = False  # common/recipe/run_length.py applies; False: the rules of 0.10.0
 
 
 @dataclass(frozen=True)

@@ -63,6 +63,11 @@ def initial_workload(
     )
 
 
+def records_in(state: State) -> list[int]:
+    """Return each training site's number of records."""
+    return [client.profile.num_examples for client in state.enrolled_to_train]
+
+
 def with_fixed_rounds(state: State) -> list[str]:
     """Return the clients that need the announced rounds: for a privacy budget, a quota or their own training loop.
 

@@ -90,6 +90,8 @@ _OMITTED_DEFAULTS = (
     ',"min_records":null',
     ',"few_records":null',
     ',"max_passes":null',
+    ',"trains_until_learned":false',
+    ',"second_metric":""',
     ',"has_few_records":false',
     ',"min_round_examples":null',
     ',"batched_examples":null',

@@ -14,6 +14,7 @@ from raflora.coordinator.global_adapter.merging import report_from_json
 from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.watching.participation import missing_from_score
 from raflora.coordinator.watching.private_quality import TOO_FEW, size_warning
+from raflora.coordinator.watching.verdict import ended_too_early
 from raflora.coordinator.watching.warnings import (
     HealthWarning,
     coverage_warnings,
@@ -65,6 +66,8 @@ def _log_changes(service: CoordinatorService, before: State, state: State) -> No
     if state.phase is Phase.FINISHED and before.phase is not Phase.FINISHED:
         early = {"early": state.stopped_early} if state.stopped_early else {}
         log.info("finished", rounds=state.round, adapter=state.adapter_digest[:12], **early)
+        if early_end := ended_too_early(state):
+            log.warning(early_end.sentence, advice=early_end.next_step)
 
 
 def _health_warnings(service: CoordinatorService, state: State) -> Sequence[HealthWarning]:

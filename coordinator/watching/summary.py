@@ -43,7 +43,7 @@ from raflora.coordinator.watching.participation_words import (
 )
 from raflora.coordinator.watching.private_quality import REMEDIES
 from raflora.coordinator.watching.quality import quality_of, shown_score, trivial_answers
-from raflora.coordinator.watching.verdict import Trend, Verdict
+from raflora.coordinator.watching.verdict import Trend, Verdict, ended_too_early
 
 _ALARMS = (leakage.Verdict.LEAKS, leakage.Verdict.REVIEW)
 _AUDIT_EXPORT = "`raflora audit --config FILE --adapter FOLDER`"
@@ -316,6 +316,8 @@ def _at_end(state: State, config: CoordinatorConfig, score: MainScore | None, ve
     remedies = (f"In a new federation, {REMEDIES}.",) if is_private else ()
     export = "raflora export --best FOLDER" if state.best else "raflora export FOLDER"
     rounds = _exported_rounds(state)
+    if (score is None or score.has_too_few) and ended_too_early(state):
+        return _train_longer(verdict, export)
     if score is None or not score.round or score.has_too_few:
         return Answer("Export the adapter and test it", ("`raflora predict` scores labeled records.", *rounds), export)
     # Any other round 0 is the base model, perhaps with a random head.
@@ -345,6 +347,8 @@ def _after_improvement(state: State, score: MainScore, verdict: Verdict, export:
         longer = (f"If the data is sound, train for longer: `{verdict.command}`.",) * may_improve
         checks = ("Each site can read the answers in its `comparison.html`. Do the questions lack needed facts?",)
         return Answer("Do not use this adapter yet", (*checks, *longer), "raflora data", True)
+    if ended_too_early(state):
+        return _train_longer(verdict, export)
     if may_improve:
         details = (
             "The score was still improving. The sites must start their workers again.",
@@ -354,6 +358,15 @@ def _after_improvement(state: State, score: MainScore, verdict: Verdict, export:
     if shown_score(state, score).has_not_improved:
         return Answer("Read its answers before using the adapter", rounds, export, True)
     return Answer("Export the adapter", rounds, export)
+
+
+def _train_longer(verdict: Verdict, export: str) -> Answer:
+    details = (
+        f"{capitalized(verdict.sentence)}. The model may give wrong facts with confidence, so read its answers.",
+        "More passes also teach it more of the records' names and numbers. The sites must start their workers again.",
+        f"Or keep it: `{export}`.",
+    )
+    return Answer("Train for more passes", details, verdict.command, True)
 
 
 def _exported_rounds(state: State) -> tuple[str, ...]:

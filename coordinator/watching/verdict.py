@@ -13,6 +13,8 @@ from math import isnan, sqrt
 from raflora.common.modes import Protection
 from raflora.common.telemetry.metric_names import LOSS
 from raflora.coordinator.federation.explain import has_paused_for_divergence
+from raflora.coordinator.federation.learning import improvement_is_known, unfinished_learning
+from raflora.coordinator.federation.provenance import site_claims
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.scores import (
@@ -89,6 +91,8 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
     condition = _missing_condition(points)
     points = _comparable(points)
     initial = [point for point in initial if not points or point.compares_with(points[-1])]
+    if early_end := ended_too_early(state):
+        return early_end
     # Round 0 can be the best adapter only in a warm start.
     candidates = [*initial, *points] if state.known_rules.is_warm else points
     fallen = _fall(state, candidates, rules, lower) if points else None
@@ -105,6 +109,17 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
             return early
         return Verdict(Trend.UNKNOWN, f"no verdict before {MIN_VALUES} rounds are evaluated{condition}")
     return _progress(state, points, rules)
+
+
+def ended_too_early(state: State) -> Verdict | None:
+    """Return the verdict on a language model that was still learning when its passes ran out, and can get more."""
+    planning = state.known_rules.planning
+    if not (state.has_finished and planning and planning.trains_until_learned) or any(site_claims(state)):
+        return None
+    if (found := unfinished_learning(state)) is None:
+        return None
+    sentence = f"the run ended while it was still learning: {found.sentence} in round {found.round}"
+    return Verdict(Trend.IMPROVING, sentence, _more_rounds(state))
 
 
 def _advice_without_scores(state: State) -> str:
@@ -133,6 +148,8 @@ def _recent_automatic_rollback(state: State) -> Change | None:
 def _fall(state: State, points: Sequence[_Point], rules: StoppingRules, lower: str) -> Verdict | None:
     """Return the verdict if the latest score is clearly below the best one."""
     last = points[-1]
+    if rules.second_metric and state.best and state.best.round == last.record.number:
+        return None
     best = max(points, key=lambda point: point.merit)
     gain, drop = _thresholds(best, rules)
     is_lasting = all(point.merit < best.merit - gain for point in points[-2:])
@@ -165,6 +182,8 @@ def _progress(state: State, points: Sequence[_Point], rules: StoppingRules) -> V
         before = best
     if last.merit > before.merit + gain:
         before = _instead_of_trial(state, before, rules)
+    if is_over and rules.second_metric and improvement_is_known(state):
+        return Verdict(Trend.PLATEAU, f"finished learning: {_course(state, rules.metric, points[0], last)}", _EXPORT)
     if last.merit > before.merit + gain:
         sentence = f"still improving{' at the last round' * is_over}: {_course(state, rules.metric, before, last)}"
         return Verdict(Trend.IMPROVING, sentence, _more_rounds(state) if is_over else "let it run")
@@ -229,7 +248,8 @@ def _course(state: State, metric: str, first: _Point, last: _Point) -> str:
 
 def _more_rounds(state: State) -> str:
     if state.training and (passes := state.training.passes):
-        return f"add passes with `raflora set rounds.passes={passes + max(1, passes // 2):g}`"
+        added = passes if state.training.decay == "cooldown" else max(1, passes // 2)  # the last third cools down
+        return f"add passes with `raflora set rounds.passes={passes + added:.3g}`"
     return f"add rounds with `raflora set rounds.num_rounds={state.round + max(2, state.round // 2)}`"
 
 

@@ -94,10 +94,12 @@ def test_the_quickstart_gives_the_answers_that_it_shows_without_a_warning(tmp_pa
     answers = re.findall(r"(?m)^adapter> (.*)", output.partition("using bank-a/home")[2])
     shown = re.findall(r"(?m)^adapter> (.*)", blocks(section, "text")[0])
     # Another CPU rounds differently, which can change the wording.
-    for fact, answer, expected in zip(("card settings", "interbank rate", "paris"), answers, shown, strict=True):
+    facts = "card settings", "signed letter", "interbank rate", "paris"
+    for fact, answer, expected in zip(facts, answers, shown, strict=True):
         assert fact in answer.lower()
         assert fact in expected.lower()
     assert "interbank" not in (ROOT / "examples/tutorial/chats-a.jsonl").read_text()
     logs = [file.read_text() for file in (tmp_path / "runs/quickstart").glob("bank-?.log")]
     assert ["[warning" in each for each in (output, *logs)] == [False] * 3
     assert "--set" not in commands
+    assert "--learning-rate" not in commands

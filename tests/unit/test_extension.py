@@ -1,4 +1,4 @@
-"""A run makes more passes, up to `rounds.max_passes`, if its validation loss clearly falls."""
+"""Without a cooldown, a run doubles its passes, up to `rounds.max_passes`, if its validation loss clearly falls."""
 
 import pytest
 from planned_runs import SITES, Run

@@ -48,7 +48,7 @@ def change_training(state: State, request: ChangeTraining, now: float) -> Decisi
     before = state.known_rules.num_rounds
     num_rounds = rounds_for(state, request.passes) if request.passes else request.num_rounds or before
     number = next_round(state)
-    continued = current.continued(number, like=number, num_rounds=before)
+    continued = current.until(number, before=before, num_rounds=num_rounds)
     sets_rounds = request.passes or request.num_rounds or request.settings.keys() & LENGTH_SETTINGS
     training = replace(_with_passes(continued, request.passes) if sets_rounds else continued, **request.settings)
     if "learning_rate" in request.settings:
@@ -86,8 +86,8 @@ def change_rules(state: State, request: ChangeRules, now: float) -> Decision:
         if (raised := sized_passes(state, rules)) != passes:
             setting += f", raised to {raised:g} for few records"
             passes = raised
-        training = _with_passes(current.continued(number, like=number, num_rounds=before), passes)
         num_rounds = rounds_for(replace(state, rules=rules), passes) if passes else rules.num_rounds
+        training = _with_passes(current.until(number, before=before, num_rounds=num_rounds), passes)
         change = Change(state.round, f"from round {number} on: {setting}", training, num_rounds, rules.num_rounds)
         return Outcome.ACCEPTED, (*events, TrainingChanged(change))
     return (Outcome.ACCEPTED, events) if events else NOTHING

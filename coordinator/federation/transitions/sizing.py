@@ -4,19 +4,29 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from raflora.common.recipe.momentum import factor_without_momentum
+from raflora.common.recipe.run_length import rate_in_short_run, repeats_per_pass
 from raflora.common.recipe.versions import FIRST
 from raflora.coordinator.federation.events import TrainingChanged
 from raflora.coordinator.federation.schedule import Change, Training
 from raflora.coordinator.federation.state import Planning, Rules, State
-from raflora.coordinator.federation.workload import rounds_for
+from raflora.coordinator.federation.transitions.extension import most_passes
+from raflora.coordinator.federation.workload import records_in, rounds_for
 
 
-def sized(training: Training, planning: Planning | None, records: Sequence[int]) -> Training:
+def sized(training: Training, rules: Rules, records: Sequence[int]) -> Training:
     """Return the settings for sites with these numbers of records."""
-    if not training.passes or not _are_few(planning, records):
+    planning = rules.planning
+    if not (planning and training.passes and _are_few(planning, records)):
         return training
-    factor = factor_without_momentum(FIRST, records)
-    passes = training.passes + round(training.passes * (factor - 1))
+    passes = training.passes
+    if not planning.trains_until_learned:
+        factor = factor_without_momentum(FIRST, records)
+        passes += round(passes * (factor - 1))
+    elif rules.recovery and rules.recovery.usual_learning_rate not in (None, training.learning_rate):
+        factor = 1.0  # the operator has chosen the rate
+    else:
+        repeats = repeats_per_pass(records, planning.epoch_parts, training.batch_size)
+        factor = rate_in_short_run(most_passes(planning, training, records) * repeats * sum(records))
     return replace(training, learning_rate=factor * training.learning_rate, passes=passes, has_few_records=True)
 
 
@@ -33,7 +43,7 @@ def sized_passes(state: State, rules: Rules) -> float:
     """Return the passes that edited settings amount to, so that a higher setting never gives fewer."""
     training = rules.training
     if training and state.training and state.training.has_few_records:
-        training = sized(training, rules.planning, _records_in(state))
+        training = sized(training, rules, records_in(state))
     return (training and training.passes) or 0.0
 
 
@@ -44,7 +54,7 @@ def due_sizing(state: State) -> TrainingChanged | None:
     if current is None or (state.round and not current.has_few_records):
         return None
     given = rules.training or current
-    records = _records_in(state)
+    records = records_in(state)
     # A site that cannot take short rounds has a budget or a quota for the announced ones, or its own training loop.
     applies = _are_few(rules.planning, records) and all(c.profile.min_round_examples for c in state.enrolled_to_train)
     if current.has_few_records:
@@ -52,7 +62,7 @@ def due_sizing(state: State) -> TrainingChanged | None:
     is_as_given = (current.learning_rate, current.passes) == (given.learning_rate, given.passes)
     if not (applies and is_as_given and current.passes):
         return None
-    wanted = sized(current, rules.planning, records)
+    wanted = sized(current, rules, records)
     return _change(state, sizing_sentence(wanted, sum(records)), wanted, rounds_for(state, wanted.passes or 0.0))
 
 
@@ -70,10 +80,6 @@ def _end(state: State, current: Training, given_rate: float) -> TrainingChanged:
 def _change(state: State, sentence: str, training: Training, num_rounds: int) -> TrainingChanged:
     change = Change(state.round, sentence, training, num_rounds, state.configured_rounds, is_planned=True)
     return TrainingChanged(change)
-
-
-def _records_in(state: State) -> list[int]:
-    return [client.profile.num_examples for client in state.enrolled_to_train]
 
 
 def _are_few(planning: Planning | None, records: Sequence[int]) -> bool:

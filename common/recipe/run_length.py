@@ -1,0 +1,25 @@
+"""The limit and the learning rate of a language model's run with `training.decay = "cooldown"`. Pure.
+
+Both count the records that are really trained: a site with too few for all parts of a pass repeats them.
+docs/decisions/0045 has the reasons.
+"""
+
+from collections.abc import Sequence
+from math import sqrt
+
+from raflora.common.recipe.epoch_parts import count_parts
+
+GROWTH = 1.5  # of the passes, so that the next decision comes where the run would have ended
+_USUAL_RECORDS = 20 * 256  # trained in a run from whose length on `rate_in_long_run` lowers the rate
+_MAX_RATE_FACTOR = 3.0  # above it, a round counts as likely to diverge
+
+
+def repeats_per_pass(records: Sequence[int], epoch_parts: int, batch_size: int) -> float:
+    """Return how often one pass trains an average record of sites with so many."""
+    trained = sum(count * epoch_parts / count_parts(count, epoch_parts, batch_size) for count in records)
+    return trained / sum(records) if trained else 1.0
+
+
+def rate_in_short_run(trained_records: float) -> float:
+    """Return the factor on the learning rate. A run's noise grows with the root of its length."""
+    return round(min(_MAX_RATE_FACTOR, max(1.0, sqrt(_USUAL_RECORDS / trained_records))), 1)

@@ -1,0 +1,108 @@
+"""Whether a run's held-out records were still improving after two thirds of its passes. Pure.
+
+The learning rate is still high at that point. Its later decay improves them even if further passes would not.
+docs/decisions/0045 has the reasons.
+"""
+
+from dataclasses import dataclass, replace
+from itertools import accumulate
+
+from raflora.common.telemetry.metric_names import LOSS, TOKEN_ACCURACY, WHOLE_ANSWERS
+from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.scores import are_comparable, counted_value
+from raflora.coordinator.federation.state import State
+from raflora.coordinator.federation.workload import work_in
+
+_FALL_PER_PASS = 0.05  # of an error, so that a long run must gain more before it grows again
+_TOLERANCE = 1e-6
+
+
+@dataclass(frozen=True)
+class _Error:
+    """A measure of what the model gets wrong."""
+
+    title: str
+    metric: str
+    least: float  # a smaller fall does not count, since an error near zero keeps falling by large fractions
+
+    def of(self, record: RoundRecord, state: State) -> float:
+        """Return the error on the held-out records, or NaN if it was not reported."""
+        value = counted_value(record, replace(state.known_rules.stopping, metric=self.metric))
+        return value if self.metric == LOSS else 1 - value
+
+
+_LOSS = _Error("the validation loss", LOSS, 0.01)
+# A fact is one token in a dozen, and the loss can hide its gain behind tokens that no model can predict.
+_WRONG_TOKENS = _Error("the share of wrong tokens in held-out answers", TOKEN_ACCURACY, 0.005)
+_WRONG_ANSWERS = _Error("the share of held-out answers with a wrong token", WHOLE_ANSWERS, 0.01)
+
+
+@dataclass(frozen=True)
+class Improvement:
+    """A clear fall of an error."""
+
+    round: int  # whose evaluation has shown it
+    sentence: str
+
+
+@dataclass(frozen=True)
+class _Evaluated:
+    record: RoundRecord
+    progress: float  # the share of the passes that is complete
+
+
+def improvement_in(state: State) -> Improvement | None:
+    """Return what improved during the second third of the current passes. None also if that is not known yet."""
+    planning = state.known_rules.planning
+    passes = state.training and state.training.passes
+    if not (planning and passes) or (compared := _compared(state)) is None:
+        return None
+    before, latest = compared
+    errors = (_WRONG_TOKENS, _WRONG_ANSWERS, _LOSS) if planning.trains_until_learned else (_LOSS,)
+    needed = _FALL_PER_PASS * (passes / 3 if planning.trains_until_learned else 1)
+    if all(each.of(latest, state) > each.of(before, state) for each in (_LOSS, _WRONG_TOKENS)):
+        return None
+    for error in errors:
+        then, now = error.of(before, state), error.of(latest, state)
+        if then - now >= max(error.least, needed * then):
+            course = f"from {then:.3g} in round {before.number} to {now:.3g}"
+            return Improvement(latest.number, f"{error.title} fell {course}")
+    return None
+
+
+def improvement_is_known(state: State) -> bool:
+    """Return whether the run has the two evaluations that `improvement_in` compares."""
+    return _compared(state) is not None
+
+
+def unfinished_learning(state: State) -> Improvement | None:
+    """Return why a finished run would gain from more passes. A model that gets nearly all tokens right would not."""
+    last = state.newest_evaluated
+    if last is None or _WRONG_TOKENS.of(last, state) < _WRONG_TOKENS.least:
+        return None
+    return improvement_in(state)
+
+
+def _compared(state: State) -> tuple[RoundRecord, RoundRecord] | None:
+    """Return the evaluations after about one and two thirds of the passes.
+
+    Only the first one from two thirds on that can be compared counts, since noise would get a chance at each.
+    """
+    planning = state.known_rules.planning
+    if not (planning and state.training and state.training.passes):
+        return None
+    work = state.training.passes * planning.epoch_parts
+    records = state.kept_history
+    done = accumulate(map(work_in, records))
+    every = (_Evaluated(each, own / work) for each, own in zip(records, done, strict=True))
+    evaluated = [each for each in every if _LOSS.of(each.record, state) >= 0]  # a round without a loss has NaN
+    for latest in (each for each in evaluated if each.progress >= 2 / 3 - _TOLERANCE):
+        earlier = [
+            each
+            for each in evaluated
+            if 1 / 6 <= latest.progress - each.progress <= 1 / 2
+            and are_comparable(each.record, latest.record, is_central=state.known_rules.stopping.is_central)
+        ]
+        if earlier:
+            return min(earlier, key=lambda each: abs(latest.progress - each.progress - 1 / 3)).record, latest.record
+    return None

@@ -1,0 +1,127 @@
+"""With `training.decay = "cooldown"`, a run goes on while its held-out records improve, or says that it should."""
+
+from statistics import fmean
+
+import pytest
+from planned_runs import Run
+from rounds import ADA, BOB, CEM
+
+from raflora.common.telemetry.metric_names import TOKEN_ACCURACY, WHOLE_ANSWERS
+from raflora.coordinator.stores.event_codec import snapshot_of
+from raflora.coordinator.watching.summary import summary_of
+from raflora.coordinator.watching.verdict import verdict_of
+
+LARGE = dict.fromkeys((ADA, BOB, CEM), (960, 30.0))
+CLINICS = dict.fromkeys((ADA, BOB, CEM), (36, 30.0))  # each pass trains their records three times
+
+
+def run_with(loss, wrong_tokens, wrong_answers=lambda _: 1.0, sites=LARGE, **rounds):
+    rounds = {"max_passes": 12, "adapt_to_size": True, **rounds}
+    run = Run(sites, optimizer="muon", momentum="auto", decay="cooldown", overhead=1000.0, **rounds)
+    run.loss_after = loss
+    run.metrics_after = lambda done: {TOKEN_ACCURACY: 1 - wrong_tokens(done), WHOLE_ANSWERS: 1 - wrong_answers(done)}
+    return run
+
+
+def falling(passes):
+    return 0.9 * 0.8**passes
+
+
+def settled(_):
+    return 0.2
+
+
+def passes_of(run):
+    return [change.training.passes for change in run.state.changes if "rounds.max_passes" in change.sentence]
+
+
+def rates_of(run):
+    return [record.training.rate(record.number, record.num_rounds) for record in run.state.history]
+
+
+def next_step_of(run):
+    return summary_of(run.state, run.config, verdict_of(run.state, 1e-3)).next_step
+
+
+@pytest.mark.parametrize("improving", range(3), ids=["loss", "tokens", "answers"])
+def test_any_error_that_keeps_falling_adds_passes_up_to_the_limit(improving):
+    run = run_with(*(falling if place == improving else settled for place in range(3))).until()
+    assert passes_of(run) == [4.5, 6.75, 10.125, 12]
+    assert run.passes(ADA) == pytest.approx(12, abs=0.2)
+
+
+def test_a_run_ends_once_nothing_improves():
+    run = run_with(settled, lambda passes: max(0.05, 0.2 - 0.1 * passes)).until()
+    assert passes_of(run) == [4.5]
+    assert next_step_of(run).headline != "Train for more passes"
+
+
+def test_a_longer_run_must_gain_more_to_grow_again():
+    run = run_with(lambda passes: 2 * (1 + passes) ** -0.2, settled).until()
+    assert passes_of(run) == [4.5, 6.75]
+
+
+def test_lucky_answers_add_nothing_while_loss_and_tokens_get_worse():
+    assert not passes_of(run_with(lambda passes: 1 + passes, lambda passes: 0.1 + passes / 100, falling).until())
+
+
+def test_the_rate_holds_until_the_last_third():
+    rates = rates_of(run_with(falling, falling).until())
+    cooling = len(rates) // 3
+    assert fmean(rates[:-cooling]) > 0.9e-3, "a decision can come a few rounds into a cooldown"
+    assert rates[-cooling - 1] == pytest.approx(1e-3, rel=0.05)
+    assert rates[-cooling:] == sorted(rates[-cooling:], reverse=True)
+    assert rates[-1] == pytest.approx(1e-4)
+
+
+def test_few_records_get_a_higher_rate_and_are_trained_no_more_often_than_the_limit():
+    run = run_with(falling, falling, sites=CLINICS).until()
+    assert rates_of(run) == pytest.approx([2e-3] * 8 + [1.55e-3, 1.1e-3, 6.5e-4, 2e-4])
+    assert run.state.training.has_few_records
+
+
+def test_a_rate_that_the_operator_has_chosen_is_not_raised():
+    run = Run({}, optimizer="muon", momentum="auto", decay="cooldown", adapt_to_size=True)
+    run.set("training.learning_rate", 5e-3)
+    for name, site in CLINICS.items():
+        run.join(name, *site)
+    assert max(rates_of(run.until())) == 5e-3
+
+
+@pytest.mark.parametrize("sites", [LARGE, CLINICS], ids=["many test records", "few"])
+def test_a_run_that_ends_too_early_gives_the_command_that_continues_it_like_a_longer_run(sites):
+    run = run_with(falling, falling, sites=sites, max_passes=None).until()
+    advice = next_step_of(run)
+    assert (advice.command, advice.needs_attention) == ("raflora set rounds.passes=6", True)
+    assert "ended while it was still learning" in advice.details[0]
+    done = run.state.round
+    run.set("rounds.passes", 6)
+    longer = rates_of(run_with(falling, falling, sites=sites, passes=6, max_passes=None).until())
+    continued = rates_of(run.until())
+    assert [rate / continued[0] for rate in continued[done:]] == pytest.approx([r / longer[0] for r in longer[done:]])
+
+
+def test_a_run_that_gets_every_token_right_has_not_ended_too_early():
+    run = run_with(falling, lambda passes: max(0.0, 0.3 - passes / 10), max_passes=None).until()
+    assert next_step_of(run).headline == "Export the adapter"
+
+
+def test_the_best_adapter_is_a_later_one_that_gets_more_tokens_right_at_a_higher_loss():
+    def loss(passes):
+        return 1 + (passes - 1) ** 2 / 10
+
+    learning = run_with(loss, falling, max_passes=None).until()
+    assert learning.state.best.round == learning.state.round
+    overfitting = run_with(loss, lambda passes: loss(passes) - 0.9).until()
+    assert overfitting.positions[ADA, overfitting.state.best.round] == pytest.approx(1.5, abs=0.2)
+
+
+def test_what_a_single_held_out_record_can_cause_does_not_favor_an_earlier_adapter():
+    run = run_with(lambda passes: 1 + passes, lambda passes: 0.1 + passes / 100).until()  # on 30 records
+    assert run.state.best.round == run.state.round
+
+
+def test_a_federation_without_a_cooldown_stores_nothing_new():
+    stored = snapshot_of(Run(optimizer="muon", max_passes=6).state)
+    assert "trains_until_learned" not in stored
+    assert "second_metric" not in stored
