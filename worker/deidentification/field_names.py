@@ -17,8 +17,8 @@ _NAMES = {
     Kind.ADDRESS: f"({_WHOSE}|home|street|billing|shipping|postal)?(address|adresse)|street|strasse|straße|anschrift|"
     "zip(code)?|post(al)?code|plz",
     Kind.DATE: f"({_WHOSE})?(dob|dateofbirth|birthdate|birthday|geburtsdatum)",
-    Kind.NUMBER: "mrn|ssn|iban|(patient(en)?|customer|kunden|member|account|(credit)?card|(medical)?record|insurance|"
-    "policy|nhs|passport|socialsecurity|versicherten|fall)(id|number|nummer|no|nr)",
+    Kind.NUMBER: "mrn|ssn|dni|iban|(patient(en)?|customer|kunden|member|account|(credit)?card|(medical)?record|"
+    "insurance|policy|nhs|passport|socialsecurity|versicherten|fall)(id|number|nummer|no|nr)",
     Kind.LOGIN: "username|password|passwort|benutzername",
 }
 

@@ -12,6 +12,7 @@ from raflora.worker.deidentification.phrases import Words
 _TITLE_WORDS = """
     mr mrs ms miss mx dr prof doctor sir madam jr sr md phd rn herr herrn hr frau fr med dent univ dipl mme mlle
     monsieur madame sra senor senora dott patient patientin and und kollege kollegin doktor professor oberarzt
+    oberaerztin chefarzt chefaerztin wohnhaft paciente
 """
 _TITLES = frozenset(_TITLE_WORDS.split()).union(PARTICLES)
 _MEDICAL = (
