@@ -78,7 +78,9 @@ async def check_a_killed_pass_resumes(site):
     killed = with_torch("tests.armed_trainer", "kill@checkpoint.saved:13")
     await work(site.model_copy(update={"checkpoint_seconds": 0}), killed)
     assert (site.state_dir / "home/gain.json").exists()
-    assert update_of(site, "home") == expected
+    found = load(update_of(site, "home"))
+    for name, values in load(expected).items():  # the halved micro-batch rounds differently
+        np.testing.assert_allclose(found[name], values, atol=1e-3 * np.abs(values).max())
 
 
 def overflow(site, name):
