@@ -149,7 +149,8 @@ def _clinics(seed: int) -> _Study:
     for record in clinics.chats:
         chats.setdefault(record.site, []).append(as_chat(record.prompt, record.response))
     cut = round(HOLDOUT * len(clinics.chats) / len(chats))
-    train, held_out = [own[cut:] for own in chats.values()], [own[:cut] for own in chats.values()]
+    train = [own[cut:] for own in chats.values()]
+    held_out = [own[:cut] for own in chats.values()]
     bed, loaded = load_chats([*train, *held_out, *held_out], dict.fromkeys(chats, _CLINICS_RANK))
     chat = general_chat(loaded, tokenizer_in(loaded.folder))
     assert chat is not None

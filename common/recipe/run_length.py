@@ -7,7 +7,7 @@ docs/decisions/0045 has the reasons.
 from collections.abc import Sequence
 from math import sqrt
 
-from raflora.common.recipe.epoch_parts import count_parts
+from raflora.common.recipe.round_plan import blocks_per_part
 
 GROWTH = 1.5  # of the passes, so that the next decision comes where the run would have ended
 _USUAL_RECORDS = 20 * 256  # trained in a run from whose length on `rate_in_long_run` lowers the rate
@@ -16,7 +16,7 @@ _MAX_RATE_FACTOR = 3.0  # above it, a round counts as likely to diverge
 
 def repeats_per_pass(records: Sequence[int], epoch_parts: int, batch_size: int) -> float:
     """Return how often one pass trains an average record of sites with so many."""
-    trained = sum(count * epoch_parts / count_parts(count, epoch_parts, batch_size) for count in records)
+    trained = sum(count * max(1.0, epoch_parts / blocks_per_part(count, 1, batch_size)) for count in records)
     return trained / sum(records) if trained else 1.0
 
 

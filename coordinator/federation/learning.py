@@ -63,7 +63,8 @@ def improvement_in(state: State) -> Improvement | None:
     if all(each.of(latest, state) > each.of(before, state) for each in (_LOSS, _WRONG_TOKENS)):
         return None
     for error in errors:
-        then, now = error.of(before, state), error.of(latest, state)
+        then = error.of(before, state)
+        now = error.of(latest, state)
         if then - now >= max(error.least, needed * then):
             course = f"from {then:.3g} in round {before.number} to {now:.3g}"
             return Improvement(latest.number, f"{error.title} fell {course}")

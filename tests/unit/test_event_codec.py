@@ -30,7 +30,7 @@ UNUSED = {  # the fields that a federation without the newer features does not w
         "scores_answers": True,
         **dict.fromkeys(("has_momentum", "first_round_seconds", "continues_schedule", "is_warm"), True),
         **dict.fromkeys(("recovery", "training", "caps_rare_ranks", "sums_reports", "epsilon", "head_queries"), True),
-        "stopping": {"fallback_metric"},
+        "stopping": {"fallback_metric", "second_metric"},
     },
     **dict.fromkeys(("summed_data", "wants_audit", "audits", "retrainings", "scorings", "replica", "retention"), True),
     "history": {

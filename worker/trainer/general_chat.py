@@ -66,6 +66,7 @@ def general_chat(
     if model.task.name != CAUSAL_LM or not tokenizer.chat_template:
         return None
     tokens = Tokens(tokenizer, model.folder)
+    chat: GeneralChat | None
     if prompt_template:
         chat = _templated(tokens, with_system_message(system_message, prompt_template))
     else:

@@ -358,11 +358,14 @@ class _Trainer:
             return replace(session, replay_source=replace(source, initial_adapter=request.initial_adapter))
         return replace(session, replay=self._conversations_of(source, session))
 
-    def _with_initial_adapters_replay(self, session: _Session) -> _Session:
-        """Let a warm start's adapter write the conversations. It arrives only with the first task."""
+    def _training_session(self, request: Train) -> _Session:
+        """Return the session with its conversations. A warm start's adapter, which writes them, comes with a task."""
         from raflora.worker.trainer.replay.source import log_missing_teacher  # noqa: PLC0415
 
-        if (source := session.replay_source) is None:
+        session = self._session_for(request)
+        if session.config.evaluator:
+            raise InvalidRequest("trainer: Train, but this worker is an evaluator and holds no training data")
+        if (source := session.replay_source) is None or not request.plan.uses_replay or request.privacy is not None:
             return session
         if not (session.config.state_dir / REFERENCE_FILE).exists():
             log_missing_teacher()
@@ -454,11 +457,7 @@ class _Trainer:
         from raflora.worker.trainer.time_limit import StopInTime  # noqa: PLC0415
         from raflora.worker.trainer.training import TrainingOptions  # noqa: PLC0415
 
-        session = self._session_for(request)
-        if session.config.evaluator:
-            raise InvalidRequest("trainer: Train, but this worker is an evaluator and holds no training data")
-        if request.plan.uses_replay and request.privacy is None:
-            session = self._with_initial_adapters_replay(session)
+        session = self._training_session(request)
         files = self._checkpoint_files(request, session)
         train = training_for(request.privacy, session.data)
         group = self._group or SINGLE_PROCESS
