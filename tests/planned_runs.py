@@ -34,7 +34,7 @@ def settings_with(local_steps=0, optimizer="adamw", momentum=0.0, decay="linear"
         rounds=rounds,
         training=training,
         aggregation={"momentum": momentum},
-        recovery={"max_rollbacks": 3} | ({"usual_learning_rate": 1e-3} if decay == "cooldown" else {}),
+        recovery={"max_rollbacks": 3},
     )
 
 

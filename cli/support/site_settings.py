@@ -50,7 +50,8 @@ def record_settings(config: WorkerConfig, file: Path | None, overrides: Sequence
     keys = {each.partition("=")[0].strip() for each in overrides}.union(environment_keys())
     in_file = _flattened(read_toml(file)) if file else {}
     used = config.model_dump(mode="json", include=_SECTIONS, exclude_unset=True) | {"state_dir": str(config.state_dir)}
-    is_beside = file and (file.resolve().parent / in_file.get("state_dir", "")) == config.state_dir
+    named = Path(in_file.get("state_dir", ""))
+    is_beside = file and not named.is_absolute() and file.resolve().parent / named == config.state_dir
     beside = _readable_files_naming(config.state_dir.absolute())
     record = _Record(
         file=str(file.absolute()) if file else "",
@@ -96,7 +97,10 @@ def _is_still_its_file(file: Path, record: _Record, state_dir: Path) -> bool:
     if not file.is_file():
         return False
     named = read_toml(file).get("state_dir")
-    return named == record.in_file.get("state_dir") or Path(str(named)).name == state_dir.name
+    if Path(str(named)).name == state_dir.name:
+        return True
+    is_copy = Path(record.used["state_dir"]).name != state_dir.name and _file_beside(state_dir) is not None
+    return named == record.in_file.get("state_dir") and not is_copy
 
 
 def _file_beside(state_dir: Path) -> Path | None:

@@ -14,6 +14,7 @@ from raflora.coordinator.federation.rounds import Best, Evaluation, Pooled, Roun
 from raflora.coordinator.federation.state import State, StoppingRules
 
 MAX_NAMES = 64  # metric names reported; clients choose the names and can send new ones in every round
+_FAR_WORSE = 1.5  # times a loss
 _SHOWN = 8  # metric names listed in a message
 
 
@@ -139,7 +140,9 @@ def best_after(
     if best is not None and _is_comparable(best, stopping):
         # Identical predictions can give sums that differ in their last digits because of rounding.
         is_tie = bool(stopping.tie_metric) and isclose(value, best.value, rel_tol=1e-9)
-        if is_tie or not (_is_better(value, best.value, stopping) or _holds_second(record, stopping, history)):
+        if is_tie or not (
+            _is_better(value, best.value, stopping) or _holds_second(record, stopping, (initial, *history))
+        ):
             evaluations_since = best.evaluations_since + 1
             if not (is_tie and _wins_tie(record, best, stopping, history)):
                 return replace(best, evaluations_since=evaluations_since)
@@ -258,15 +261,19 @@ def _wins_tie(record: RoundRecord, best: Best, stopping: StoppingRules, history:
     return counted_value(record, rule) < before  # False if either value is NaN
 
 
-def _holds_second(record: RoundRecord, stopping: StoppingRules, history: Sequence[RoundRecord]) -> bool:
-    """Return whether no earlier adapter leads in the second metric by more than a single record could cause."""
+def _holds_second(record: RoundRecord, stopping: StoppingRules, before: Sequence[RoundRecord | None]) -> bool:
+    """Return whether no earlier adapter leads in the second metric.
+
+    A lead that a single record could cause does not count, unless the tracked metric is far worse too.
+    """
     rule = replace(stopping, metric=stopping.second_metric)
     if not rule.metric or isnan(own := counted_value(record, rule)):
         return False
-    earlier = (each for each in history if each.number < record.number and not each.is_discarded)
-    compared = (each for each in earlier if are_comparable(each, record, is_central=rule.is_central))
-    margin = 1 / max(1, counted_examples(record, rule))
-    return not any(counted_value(each, rule) > own + margin for each in compared)
+    earlier = (each for each in before if each and each.number < record.number and not each.is_discarded)
+    compared = [each for each in earlier if are_comparable(each, record, is_central=rule.is_central)]
+    is_far_worse = any(counted_value(record, stopping) > _FAR_WORSE * counted_value(e, stopping) for e in compared)
+    margin = 0.0 if is_far_worse else 1 / max(1, counted_examples(record, rule))
+    return bool(compared) and not any(counted_value(each, rule) > own + margin for each in compared)
 
 
 def _tracked_values(record: RoundRecord, stopping: StoppingRules) -> list[tuple[float, int]]:

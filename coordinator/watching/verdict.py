@@ -182,7 +182,7 @@ def _progress(state: State, points: Sequence[_Point], rules: StoppingRules) -> V
         before = best
     if last.merit > before.merit + gain:
         before = _instead_of_trial(state, before, rules)
-    if is_over and rules.second_metric and improvement_is_known(state):
+    if is_over and rules.second_metric and improvement_is_known(state) and not unfinished_learning(state):
         return Verdict(Trend.PLATEAU, f"finished learning: {_course(state, rules.metric, points[0], last)}", _EXPORT)
     if last.merit > before.merit + gain:
         sentence = f"still improving{' at the last round' * is_over}: {_course(state, rules.metric, before, last)}"

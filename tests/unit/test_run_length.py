@@ -6,7 +6,10 @@ import pytest
 from planned_runs import Run
 from rounds import ADA, BOB, CEM
 
-from raflora.common.telemetry.metric_names import TOKEN_ACCURACY, WHOLE_ANSWERS
+from raflora.common.telemetry.metric_names import LOSS, TOKEN_ACCURACY, WHOLE_ANSWERS
+from raflora.coordinator.federation.requests import RollBack
+from raflora.coordinator.federation.rounds import Evaluation, RoundRecord
+from raflora.coordinator.federation.scores import best_after
 from raflora.coordinator.stores.event_codec import snapshot_of
 from raflora.coordinator.watching.summary import summary_of
 from raflora.coordinator.watching.verdict import verdict_of
@@ -117,8 +120,30 @@ def test_the_best_adapter_is_a_later_one_that_gets_more_tokens_right_at_a_higher
 
 
 def test_what_a_single_held_out_record_can_cause_does_not_favor_an_earlier_adapter():
-    run = run_with(lambda passes: 1 + passes, lambda passes: 0.1 + passes / 100).until()  # on 30 records
+    run = run_with(lambda passes: 1 + passes / 10, lambda passes: 0.1 + passes / 100).until()  # on 30 records
     assert run.state.best.round == run.state.round
+    overfitting = run_with(lambda passes: 1 + passes, lambda passes: 0.1 + passes / 100).until()
+    assert overfitting.state.best.round < overfitting.state.round / 2
+
+
+def test_a_warm_start_stays_the_best_adapter_if_training_only_harms_it():
+    def evaluated(number, loss, accuracy):
+        result = Evaluation(30, {LOSS: loss, TOKEN_ACCURACY: accuracy})
+        return RoundRecord(number, 1, f"adapter-{number}", 0.0, 0.0, 0.0, (), evaluations=((ADA, 2, result),))
+
+    rules = run_with(falling, falling).state.known_rules.stopping
+    initial = evaluated(0, 0.5, 0.95)
+    best = best_after(None, initial, rules)
+    assert best_after(best, evaluated(1, 0.6, 0.6), rules, (), initial).round == 0
+    assert best_after(best, evaluated(1, 0.6, 0.96), rules, (), initial).round == 1
+
+
+def test_a_rollback_to_the_end_of_a_continued_run_goes_on_at_the_whole_rate():
+    run = run_with(falling, falling, max_passes=None).until()
+    done = run.state.round
+    run.set("rounds.passes", 6)
+    run.until(done + 2).ask(RollBack(run.state.known_rules.training, done))
+    assert run.state.training.start_fraction == 1
 
 
 def test_a_federation_without_a_cooldown_stores_nothing_new():

@@ -108,3 +108,17 @@ def test_a_setting_that_changes_what_is_trained_is_named_and_discards_unfinished
     (STATE / "run").mkdir()
     discard_stale_runs(STATE, "digest", later)
     assert (STATE / "run").exists() is not counts
+
+
+def test_relative_paths_start_where_the_worker_ran_although_its_state_folder_is_absolute(monkeypatch):
+    write("site/etc/worker.toml", "first", state_dir=STATE.absolute())
+    start(monkeypatch, "../etc/worker.toml")
+    assert train_of() == "site/run/first.csv"
+
+
+def test_a_copied_folder_uses_its_own_file(monkeypatch):
+    write("site/run/a.toml", "first")
+    start(monkeypatch, "a.toml")
+    shutil.copytree(STATE, "site/run/b")
+    write("site/run/b.toml", "second", state_dir="b")
+    assert train_of(Path("site/run/b")) == "site/run/second.csv"

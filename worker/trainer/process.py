@@ -359,16 +359,19 @@ class _Trainer:
         return replace(session, replay=self._conversations_of(source, session))
 
     def _training_session(self, request: Train) -> _Session:
-        """Return the session with its conversations. A warm start's adapter, which writes them, comes with a task."""
         from raflora.worker.trainer.replay.source import log_missing_teacher  # noqa: PLC0415
 
-        session = self._session_for(request)
-        if session.config.evaluator:
+        if self._session_for(request).config.evaluator:
             raise InvalidRequest("trainer: Train, but this worker is an evaluator and holds no training data")
-        if (source := session.replay_source) is None or not request.plan.uses_replay or request.privacy is not None:
-            return session
-        if not (session.config.state_dir / REFERENCE_FILE).exists():
+        session = self._with_conversations(request)
+        if session.replay_source is not None and request.plan.uses_replay:
             log_missing_teacher()
+        return session
+
+    def _with_conversations(self, request: Train | Evaluate) -> _Session:
+        """Let a warm start's adapter write them once a task has brought it. That is usually round 0's evaluation."""
+        session = self._session_for(request)
+        if (source := session.replay_source) is None or not (session.config.state_dir / REFERENCE_FILE).exists():
             return session
         self._load_slice(locate_reference(session.config.state_dir))
         self._session = replace(session, replay_source=None, replay=self._conversations_of(source, session))
@@ -564,6 +567,7 @@ class _Trainer:
         from raflora.worker.trainer.measuring.held_out import held_out_scores  # noqa: PLC0415
         from raflora.worker.trainer.modes import adapters_off  # noqa: PLC0415
 
+        self._with_conversations(request)  # in a training round, their time would count as the round's overhead
         session = self._load_slice(request)
         tests = TestData(session.data, session.preparation, session.config.data, session.seed)
         progress = Progress(self._say, "evaluating", self._stopping, session.model.device)

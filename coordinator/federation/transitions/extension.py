@@ -50,7 +50,8 @@ def most_passes(planning: Planning, training: Training, records: Sequence[int]) 
 def extended_fraction(state: State, after_round: int) -> float | None:
     """Return the learning rate's fraction after this round if the run has been extended since, and otherwise None."""
     for change in reversed(list(_changes_of_passes(state))):
-        if change.is_planned and change.after_round >= max(1, after_round):  # before round 1, it is sizing.py's
+        is_longer_run = change.is_planned or change.training.decay == "cooldown"
+        if is_longer_run and change.after_round >= max(1, after_round):  # before round 1, it is sizing.py's
             return change.training.in_longer_run(after_round + 1, change.num_rounds).start_fraction
     return None
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from raflora.common.recipe.momentum import factor_without_momentum
-from raflora.common.recipe.run_length import rate_in_short_run, repeats_per_pass
+from raflora.common.recipe.run_length import USUAL_LEARNING_RATE, rate_in_short_run, repeats_per_pass
 from raflora.common.recipe.versions import FIRST
 from raflora.coordinator.federation.events import TrainingChanged
 from raflora.coordinator.federation.schedule import Change, Training
@@ -22,7 +22,7 @@ def sized(training: Training, rules: Rules, records: Sequence[int]) -> Training:
     if not planning.trains_until_learned:
         factor = factor_without_momentum(FIRST, records)
         passes += round(passes * (factor - 1))
-    elif rules.recovery and rules.recovery.usual_learning_rate not in (None, training.learning_rate):
+    elif training.learning_rate != USUAL_LEARNING_RATE:
         factor = 1.0  # the operator has chosen the rate
     else:
         repeats = repeats_per_pass(records, planning.epoch_parts, training.batch_size)
