@@ -94,6 +94,12 @@ def test_doses_genes_amounts_hours_and_eponyms_stay(text):
     assert clean_text(text) == text
 
 
+def test_a_patients_own_illness_is_no_eponym():
+    assert "Quill" not in clean_text("Mr. Quill came. Quill's disease is worse.")
+    assert found_in("Maria Lopez's procedure is on Monday.") == [("Maria Lopez", Kind.NAME)]
+    assert found_in("Quill's tumor, and Crohn's disease", Search(listing("Quill", "Crohn"))) == [("Quill", Kind.NAME)]
+
+
 def test_identifiers_with_only_a_space_between_them_are_all_replaced():
     old = ["ann@a.com", "joe@b.org", "555-0142", "555-0177", "6033391", "6058722"]
     new = clean_text(" ".join(old)).split()

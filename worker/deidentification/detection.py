@@ -107,7 +107,9 @@ def _occurrences(words: Words, values: Phrases[Kind], lexicon: Lexicon, detector
         if kind is Kind.NAME and WORD.fullmatch(value) and not UNSPACED.match(value):
             if folded(value) in lexicon.common and (value.islower() or _NOT_A_NAME.match(text, end)):
                 continue
-            if text.startswith("'t", end) or is_eponym_or_drug(text, start, end, by_ending=False):
+            # In a record about Mr. Quill, "Quill's disease" is his. A site's list has the names of all records.
+            is_own = detector is Detector.REPEAT and text.startswith("'s ", end)
+            if text.startswith("'t", end) or (not is_own and is_eponym_or_drug(text, start, end, by_ending=False)):
                 continue
         if not (value.isdecimal() and len(value) <= _SHORTEST_REPEAT and is_quantity(text, start, end)):
             yield Finding(start, end, kind, detector)

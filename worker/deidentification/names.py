@@ -20,7 +20,10 @@ _MEDICAL = (
     "thyroiditis|phenomenon|sign|reflex|criteria|score|scale|maneuver|procedure|esophagus|catheter|bod(?:y|ies)|"
     "syndrom|krankheit|zeichen"
 )
-_EPONYM = re.compile(rf"(?:[- ][A-Z]\w{{1,20}}){{0,2}}(?:'s?)?[- ](?i:{_MEDICAL})s?\b(?! (?:is|was) [0-9])")
+_OWNED = "tumou?r|procedure|score|catheter|body"  # after a possessive, these are more often a patient's own
+_EPONYM = re.compile(
+    rf"(?:[- ][A-Z]\w{{1,20}}){{0,2}}(?:'|'s(?! (?i:{_OWNED})))?[- ](?i:{_MEDICAL})s?\b(?! (?:is|was) [0-9])"
+)
 _DOSE = re.compile(r" [0-9][0-9.,]* ?(?:mg|mcg|µg|ml|units|IU|IE)\b")
 _MEDICAL_WORD = re.compile(
     r"\w{2,}(?:[uiz]mab|tinib|pril|olol|sartan|statin|mycin|cillin|floxacin|azole|azepam|oxetine|dipine|formin|parin|"
