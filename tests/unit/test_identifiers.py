@@ -2,7 +2,8 @@
 
 import json
 import re
-from datetime import datetime
+from datetime import date, datetime
+from decimal import Decimal
 from pathlib import Path
 
 import pytest
@@ -213,6 +214,25 @@ def test_a_tool_call_keeps_its_structure_and_its_arguments_follow_the_prompt():
     assert answer["tool_calls"] == [call | {"function": {"name": "find_12345", "arguments": written}}]
     assert written.startswith('{"patient_name":"')
     assert result == turns[2] | {"content": f'{{"{name}": "ok"}}'}
+
+
+@pytest.mark.parametrize(
+    "cell",
+    [
+        "[1] # Ask Maria Lopez",
+        '{"who": "Maria Lopez", "who": "nobody"}',
+        '[{"Maria Lopez", "nurse"}]',
+        "{5550142333: 'busy'}",
+        {"name": "Maria Lopez", "function": "nurse"},
+        {"dob": date(1951, 3, 3)},
+        {"phone": Decimal(5550142333)},
+    ],
+    ids=repr,
+)
+def test_no_part_of_a_structured_cell_escapes_the_search(cell):
+    identifier = re.compile("Maria Lopez|5550142333|1951-03-03")
+    assert identifier.search(json.dumps(cell, default=str))
+    assert not identifier.search(json.dumps(clean_text(cell), default=str))
 
 
 def test_json_inside_prose_stays_valid():

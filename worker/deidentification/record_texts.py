@@ -6,7 +6,10 @@ A cell that spells out JSON is read as JSON, and is written back in its own styl
 import json
 import re
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
 from itertools import product
 from typing import Any, TypeAlias
 
@@ -17,6 +20,7 @@ Place: TypeAlias = tuple[str | int, ...]  # a column, and then keys and indices
 KEY = "<key>"  # ends the place of a text that is itself a key
 
 _SYMBOL = re.compile(r"[A-Za-z_]+")
+_NO_WORD = re.compile(r"\W+")
 _SYMBOL_KEYS = frozenset({"role", "from", "type"})
 _CALL_KEYS = frozenset({"function", "arguments", "args", "parameters", "input_schema", "tool_call_id"})
 _IMAGE_KEYS = frozenset({"image", "images", "image_url", "path"})
@@ -66,7 +70,7 @@ def _visited(cell: Any, place: Place, change: Callable[[Place, str], str]) -> An
     if isinstance(cell, str):
         if _is_image(cell, place):
             return cell
-        if (inner := decoded(cell)) is cell:
+        if (inner := decoded(cell)) is cell or not _is_complete(inner, cell):
             return change(place, cell)
         changed = _visited(inner, place, change)
         return cell if changed == inner else _written_like(cell, inner, changed)
@@ -82,7 +86,28 @@ def _visited(cell: Any, place: Place, change: Callable[[Place, str], str]) -> An
     if (type(cell) is int or (type(cell) is float and cell.is_integer())) and cell >= _SMALLEST_NUMBER:
         digits = change(place, str(int(cell)))
         return type(cell)(digits) if digits.isdecimal() else digits
+    if isinstance(cell, date | Decimal):  # of Parquet; the written file has them as texts
+        return cell if (written := change(place, str(cell))) == str(cell) else written
     return cell
+
+
+def _is_complete(inner: Any, cell: str) -> bool:
+    """Return whether all of a cell is visited in its parsed form. A repeated key, a comment and a set are not."""
+    try:
+        json.loads(cell, object_pairs_hook=_check_keys)
+    except KeyError:
+        return False
+    except ValueError:  # a Python literal
+        with suppress(TypeError):
+            json.dumps(inner)
+            return _NO_WORD.sub("", repr(inner)) == _NO_WORD.sub("", cell)
+        return False
+    return True
+
+
+def _check_keys(pairs: list[tuple[str, Any]]) -> None:
+    if len(dict(pairs)) < len(pairs):
+        raise KeyError
 
 
 def _is_image(cell: str, place: Place) -> bool:
@@ -90,6 +115,8 @@ def _is_image(cell: str, place: Place) -> bool:
 
 
 def _visited_key(key: Any, place: Place, change: Callable[[Place, str], str]) -> Any:
+    if isinstance(key, int):
+        return _visited(key, (*place, KEY), change)
     return change((*place, KEY), key) if isinstance(key, str) and _DATA_KEY.search(key) else key
 
 
@@ -98,7 +125,7 @@ def _is_structure(key: Any, parent: Mapping[Any, Any], place: Place) -> bool:
     if key in _SYMBOL_KEYS:
         is_turn = key != "from" or "value" in parent
         return is_turn and isinstance(parent[key], str) and _SYMBOL.fullmatch(parent[key]) is not None
-    if key in ("name", "id"):
+    if key in ("name", "id") and " " not in str(parent[key]):
         is_call = place[-1] == "function" or not _CALL_KEYS.isdisjoint(parent)
         return is_call or parent.get("role") in ("tool", "function") or parent.get("type") == "tool_use"
     return key in ("tool_call_id", "tool_use_id") or (key == "required" and "properties" in parent)
