@@ -127,6 +127,28 @@ def test_a_spreadsheets_columns_and_lists_name_identifiers_and_its_labels_stay()
     assert (rest, *list(record.values())[1:]) == (["Tel.", "030", "555010"], carer, "44054006", "test")
 
 
+def test_dates_phone_numbers_and_a_few_carers_are_no_numbers_or_labels():
+    cells = {"born": "24.12.1961", "contact": "555.123.4567", "carer": "Maria Lopez", "fee": "1.250,50"}
+    assert deidentify(write([{"text": f"Visit {n}", **cells} for n in range(10)])) == 0
+    assert [name for name, cell in cells.items() if read()[0][name] == cell] == ["fee"]
+
+
+def test_the_report_names_the_unchanged_columns_that_hold_identifiers(capsys):
+    records = [{"text": f"Visit {n}", "remark": "ok", "patient": f"Zork {n // 2}"} for n in range(1000)]
+    source = write([*records, {"text": "Visit", "remark": "Call 555-0142", "patient": "Zork 0"}])
+    assert deidentify(source, "--columns", "patient", "--format", "json") == 0
+    _, person, remark = json.loads(capsys.readouterr().out)["notes"][:3]
+    assert person.startswith("The column patient identifies the persons")
+    assert remark.startswith("The column remark was taken for labels and is unchanged, but it seems to hold")
+
+
+def test_a_nested_key_cannot_be_left_out(capsys):
+    assert (
+        deidentify(write([{"text": "Hi", "meta": {"who": "Zork"}}]), "--set", 'data.ignore_columns=["meta.who"]') == 2
+    )
+    assert "only a whole column" in capsys.readouterr().err
+
+
 def test_a_folder_of_unlike_parts_becomes_one_file_of_chats_and_documents_lose_their_names():
     Path("parts").mkdir()
     write([chat("Hi", "Hello")], "parts/a.jsonl")

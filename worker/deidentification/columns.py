@@ -4,6 +4,7 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import lru_cache
 
 from raflora.common.errors import ConfigError
 from raflora.worker.config import DataConfig
@@ -12,9 +13,13 @@ from raflora.worker.data.columns.checks import CAUSAL_LM, setting
 from raflora.worker.data.columns.detection import detect_columns
 from raflora.worker.data.groups import likely_grouping
 from raflora.worker.data.records.side_columns import HISTORY, TOOLS
+from raflora.worker.deidentification.dates import dates_in
 from raflora.worker.deidentification.field_names import kind_of_field
 from raflora.worker.deidentification.findings import Kind
+from raflora.worker.deidentification.lexicon import DEFAULT_LOCALE, lexicon_of
+from raflora.worker.deidentification.names import names_after_first_names
 from raflora.worker.deidentification.patterns import pattern_findings
+from raflora.worker.deidentification.phrases import Words
 from raflora.worker.readers.decoding import leaves_of, value_at
 from raflora.worker.readers.layouts import layout_of
 from raflora.worker.readers.names import normalize_name
@@ -29,7 +34,8 @@ IMAGES = "images"
 _TEXT_KEYS = ("text", "text_pair", "prompt", "context", "response", "reasoning", "chosen", "rejected", "messages")
 LABEL_KEYS = contents.LABEL_WORDS | {"intent", "sentiment", "tag", "tags", "topic", "split", "icd", "diagnosis"}
 _ROW_ID = re.compile("(record|row|sample|example)?(id|uuid|idx|index)")
-_NUMBER = re.compile(r"[-+]?[0-9]{1,6}([.,][0-9]+)*")
+# An amount in English or German notation, which neither 24.12.1961 nor 555.123.4567 is.
+_NUMBER = re.compile(r"[-+]?[0-9]{1,6}((,[0-9]{3})*(\.[0-9]+)?|(\.[0-9]{3})*(,[0-9]+)?)")
 
 
 @dataclass(frozen=True)
@@ -50,6 +56,9 @@ def columns_in(rows: Sequence[Row], config: DataConfig, named: Sequence[str]) ->
     for key, name in chosen.items():
         if all(value_at(row.values, name) is None and name not in row.values for row in rows):
             raise ConfigError(f"data.{key}: there is no column {name!r}; the columns are {', '.join(names)}")
+    for name in config.ignore_columns:
+        if name not in names and any(value_at(row.values, name) is not None for row in rows):
+            raise ConfigError(f"data.ignore_columns: {name!r} is a nested key, but only a whole column can be left out")
     trained = {getattr(config, f"{key}_column") for key in (*_TEXT_KEYS, "choices", "tokens")}
     trained |= {*config.option_columns, *TOOLS, HISTORY, "system"}
     for layout in {layout_of(tuple(row.values)) for row in rows}:
@@ -69,6 +78,16 @@ def columns_in(rows: Sequence[Row], config: DataConfig, named: Sequence[str]) ->
         config = config.model_copy(update=found.columns)
         task = CAUSAL_LM
     return Columns(config, task, kept, site_named)
+
+
+def kept_with_identifiers(row: Row, columns: Columns) -> list[str]:
+    """Return the unsearched columns in which a record seems to hold an identifier nevertheless."""
+    cells = {name: value_at(row.values, name) for name, what in columns.kept.items() if what != IMAGES}
+    return [
+        name
+        for name, cell in cells.items()
+        if isinstance(cell, str) and not _NUMBER.fullmatch(cell) and _has_identifier(cell)
+    ]
 
 
 def _parsed(entry: str, rows: Sequence[Row]) -> tuple[str, Kind | None]:
@@ -146,5 +165,12 @@ def _holds_sentences(rows: Sequence[Row], name: str) -> bool:
 def _are_plain(rows: Sequence[Row], name: str) -> bool:
     """Return whether the values are single ones in which the patterns find at most a code."""
     cells = [row.values[name] for row in contents.filled_rows(rows, name)]
-    kinds = {each.kind for cell in set(map(str, cells)) for each in pattern_findings(cell)}
-    return kinds <= {Kind.NUMBER} and all(isinstance(cell, str | int | float) for cell in cells)
+    return all(isinstance(cell, str | int | float) and not _has_identifier(str(cell)) for cell in cells)
+
+
+@lru_cache(1024)
+def _has_identifier(cell: str) -> bool:
+    """Return whether the patterns find more than a code or a lone first name, either of which may name a class."""
+    names = names_after_first_names(Words(cell), lexicon_of(DEFAULT_LOCALE))
+    has_full_name = any(" " in cell[name.start : name.end] for name in names)
+    return has_full_name or any(dates_in(cell)) or any(each.kind is not Kind.NUMBER for each in pattern_findings(cell))

@@ -6,7 +6,8 @@ Nothing is written before the check has passed, and the result appears only when
 import fcntl
 import hashlib
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -16,8 +17,10 @@ from typing import BinaryIO, TypeAlias
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import durable_file, sweep_parts, write_durably
 from raflora.common.version import software_version
+from raflora.worker.data.columns.checks import setting
 from raflora.worker.data.source import Layout
 from raflora.worker.deidentification import private_folder
+from raflora.worker.deidentification.columns import Columns, kept_with_identifiers
 from raflora.worker.deidentification.detection import Search
 from raflora.worker.deidentification.field_names import kind_of_field
 from raflora.worker.deidentification.findings import Kind
@@ -56,6 +59,7 @@ class Checked:
     num_records: int
     names: Sequence[str]  # of the columns
     num_with_images: int
+    unsearched: Mapping[str, int]  # the kept columns that seem to hold identifiers, and in how many records
 
 
 def untracked(rows: Iterable[Row], _doing: str, _total: int | None) -> Iterable[Row]:
@@ -69,12 +73,14 @@ def check(job: Job, track: Track = untracked) -> Checked:
     names: dict[str, None] = {}
     count = 0
     num_with_images = 0
+    unsearched = Counter[str]()
     for row in track(job.records.rows(), "checking", None):
         num_with_images += check_media(row, job.records.columns, job.out)
         spans = span_columns(row, job.records.columns.config)
         names |= dict.fromkeys(name for name in row.values if name not in spans)
+        unsearched.update(kept_with_identifiers(row, job.records.columns))
         count += 1
-    return Checked(count, list(names), num_with_images)
+    return Checked(count, list(names), num_with_images, unsearched)
 
 
 def deidentify(job: Job, checked: Checked, classifiers: Sequence[Classifier], track: Track = untracked) -> Report:
@@ -202,7 +208,7 @@ def _report(
     folder = private_folder.private_folder_of(job.out)
     columns = job.records.columns
     num_alike, first = tally.look_alikes()
-    notes = [*job.notes, *_notes(job.records, classifiers)]
+    notes = [*job.notes, *_notes(job.records, classifiers), *_notes_on_kept(columns, checked)]
     if checked.num_with_images:
         notes.append(f"The images of {checked.num_with_images:,} records and their file names were not searched.")
     if num_alike:
@@ -244,8 +250,18 @@ def _notes(records: InputRecords, classifiers: Sequence[Classifier]) -> Iterator
         yield f"These columns were left out: {', '.join(config.ignore_columns)}."
     if records.source.layout is Layout.DOCUMENTS:
         yield "The documents' file names were left out."
-    if kind_of_field(config.group_column or "") in (Kind.NAME, Kind.EMAIL):
+
+
+def _notes_on_kept(columns: Columns, checked: Checked) -> Iterator[str]:
+    group = columns.config.group_column or ""
+    if kind_of_field(group) in (Kind.NAME, Kind.EMAIL) or group in columns.named or group in checked.unsearched:
         yield (
-            f"The column {config.group_column} identifies the persons for the test split and for opt-outs, so it stays "
+            f"The column {group} identifies the persons for the test split and for opt-outs, so it stays "
             "as it is. It is not trained. To replace it too: --set data.group_by=none"
         )
+    for name, count in checked.unsearched.items():
+        if name != group:
+            yield (
+                f"The column {name} was taken for {columns.kept[name]} and is unchanged, but it seems to hold "
+                f"identifiers in {count:,} record(s). To leave it out: {setting('ignore_columns', [name])}"
+            )
