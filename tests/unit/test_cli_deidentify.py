@@ -94,6 +94,12 @@ def test_a_run_replaces_counts_and_is_the_same_again(capsys):
     assert Path("clean.jsonl").read_text() != first
 
 
+def test_the_result_of_a_private_file_is_private():
+    Path(write(patients())).chmod(0o600)
+    assert deidentify("in.jsonl") == 0
+    assert Path("clean.jsonl").stat().st_mode & 0o777 == 0o600
+
+
 def test_a_person_has_one_name_in_all_records_and_files_and_depends_on_nobody_else():
     own = [chat("Is Mr. Quill in?", "No.", patient_id="P7"), chat("And quill?", "Yes.", patient_id="p007")]
     deidentify(write([*own, chat("Is Mr. Quill in?", "No.", patient_id="P8"), *patients()]))

@@ -102,7 +102,10 @@ def deidentify(job: Job, checked: Checked, classifiers: Sequence[Classifier], tr
             ):
                 if record.person:
                     tally.note_person(record.person, record.values(record.findings(job.search, predictions)))
-        with durable_file(job.out) as out, durable_file(folder / private_folder.ORIGINALS_FILE, 0o600) as originals:
+        with (
+            durable_file(job.out, _mode_like(job.records.source.files)) as out,
+            durable_file(folder / private_folder.ORIGINALS_FILE, 0o600) as originals,
+        ):
             records = _predicted(job, track(job.records.rows(), "replacing", checked.num_records), cache)
             if _write(job, _results(job, records, tally, secret), out, originals) != checked.num_records:
                 raise ConfigError(f"{job.records.source.name}: has changed while it was read; run the command again")
@@ -149,6 +152,14 @@ def _locked(folder: Path, out: Path) -> Iterator[None]:
             sweep_parts(out.parent, out.name)
     finally:
         os.close(descriptor)
+
+
+def _mode_like(files: Iterable[Path]) -> int:
+    """Return the permissions that all input files grant, because the result is still personal data."""
+    mode = 0o666
+    for file in files:
+        mode &= file.stat().st_mode
+    return mode | 0o600
 
 
 def _predicted(
