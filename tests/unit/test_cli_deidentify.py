@@ -148,6 +148,17 @@ def test_the_report_names_the_unchanged_columns_that_hold_identifiers(capsys):
     assert remark.startswith("The column remark was taken for labels and is unchanged, but it seems to hold")
 
 
+def test_a_listed_person_is_not_taken_for_a_heading():
+    Path("names.csv").write_text("Zork,Brumm\nUlfa,Street\n")
+    assert deidentify(write([{"text": "Ask Ulfa"}]), "--list", "names.csv") == 0
+    assert read() != [{"text": "Ask Ulfa"}]
+
+
+def test_a_nested_nan_is_written_as_valid_json():
+    assert deidentify(write([{"text": "Hi", "meta": {"scores": [float("nan")]}}])) == 0
+    assert read()[0]["meta"] == {"scores": [None]}
+
+
 def test_a_nested_key_cannot_be_left_out(capsys):
     assert (
         deidentify(write([{"text": "Hi", "meta": {"who": "Zork"}}]), "--set", 'data.ignore_columns=["meta.who"]') == 2

@@ -143,4 +143,9 @@ def _number(cell: Any) -> Any:
 
 
 def _finite(cell: Any) -> Any:
+    """Return the cell with null for NaN and infinity, which JSON lacks."""
+    if isinstance(cell, dict):
+        return {key: _finite(inner) for key, inner in cell.items()}
+    if isinstance(cell, list | tuple):
+        return list(map(_finite, cell))
     return None if isinstance(cell, float) and not isfinite(cell) else cell

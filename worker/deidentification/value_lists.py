@@ -43,8 +43,13 @@ def _cells(path: Path) -> Iterator[tuple[str, Kind | None]]:
         return
     lines = [[_written(cell) for cell in line.cells] for line in read_lines(path) if line.cells]
     kinds: list[Kind | None] = []
+    widest = 0
     for cells in lines:
-        if not kinds and any(kind_of_field(cell) or subject_of(cell) or bare_name(cell) in _HEADINGS for cell in cells):
+        width = sum(map(bool, cells))
+        # A heading may follow a title. Among lines of its own width, Street or Handy is somebody's name.
+        names_fields = width > widest and any(kind_of_field(cell) or subject_of(cell) for cell in cells)
+        widest = max(widest, width)
+        if not kinds and (names_fields or any(bare_name(cell) in _HEADINGS for cell in cells)):
             kinds = [kind_of_field(cell) for cell in cells]
         else:
             yield from ((cell, kind) for cell, kind in zip_longest(cells, kinds) if cell)
