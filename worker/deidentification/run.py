@@ -39,6 +39,7 @@ from raflora.worker.readers.seal import is_sealed, seal_of
 
 Track: TypeAlias = Callable[[Iterable[Row], str, int | None], Iterable[Row]]  # shows a pass, by its name and length
 _BATCH_CHARACTERS = 50_000  # which are classified and stored together; an interruption loses at most these
+_BATCH_RECORDS = 256  # since a record with little text can hold an embedded image
 
 
 @dataclass(frozen=True)
@@ -170,7 +171,7 @@ def _predicted(
     for row in rows:
         batch.append(opened(row, job.records.columns))
         size += len(batch[-1].document.content) + 1
-        if size >= _BATCH_CHARACTERS:
+        if size >= _BATCH_CHARACTERS or len(batch) == _BATCH_RECORDS:
             yield from zip(batch, cache.predict([one.document.content for one in batch]), strict=True)
             batch = []
             size = 0

@@ -23,6 +23,7 @@ _EXAMPLES_PER_KIND = 4
 _UNCHANGED_EXAMPLES = 8
 _TABLES = """
     CREATE TABLE persons (person BLOB, value TEXT, kind TEXT, PRIMARY KEY (person, value, kind)) WITHOUT ROWID;
+    CREATE INDEX names_first ON persons (person, kind != 'name', value);
     CREATE TABLE counts (kind TEXT, key TEXT, value TEXT, records INTEGER, PRIMARY KEY (kind, key)) WITHOUT ROWID;
     CREATE TABLE forms (form BLOB, scope BLOB, line INTEGER);
 """
