@@ -29,6 +29,7 @@ class Training:
     passes: float | None = None
     is_below_block: bool = False  # when the rounds were planned, they were too short for the smallest site
     has_few_records: bool = False  # drift correction takes the place of server momentum (transitions/sizing.py)
+    cooled_rounds: int = 0  # of the run that the operator has continued; the cooldown takes a third of the others
 
     @property
     def skips_rounds(self) -> bool:
@@ -45,7 +46,7 @@ class Training:
             case "linear":
                 left = 1.0 - done
             case "cooldown":
-                left = min(1.0, (1.0 - done) * max(1.0, 3 * span / num_rounds))
+                left = min(1.0, (1.0 - done) * max(1.0, 3 * span / max(1, num_rounds - self.cooled_rounds)))
             case "cosine":
                 left = (1.0 + cos(pi * done)) / 2.0
         return self.final_fraction + (self.start_fraction - self.final_fraction) * left
@@ -66,7 +67,9 @@ class Training:
     def until(self, first_round: int, *, before: int, num_rounds: int) -> "Training":
         """Return the schedule from `first_round` on, for a run whose rounds change from `before` to `num_rounds`."""
         if self.decay == "cooldown" and num_rounds > before:
-            return self.in_longer_run(first_round, num_rounds)
+            # A finished run has had one cooldown. A second one of the usual length would leave it behind a longer run.
+            cooled = before if first_round > before else self.cooled_rounds
+            return replace(self, cooled_rounds=cooled).in_longer_run(first_round, num_rounds)
         return self.continued(first_round, like=first_round, num_rounds=before)
 
 

@@ -93,6 +93,7 @@ _OMITTED_DEFAULTS = (
     ',"trains_until_learned":false',
     ',"second_metric":""',
     ',"has_few_records":false',
+    ',"cooled_rounds":0',
     ',"min_round_examples":null',
     ',"batched_examples":null',
     ',"finish_at":null',

@@ -248,7 +248,7 @@ def _course(state: State, metric: str, first: _Point, last: _Point) -> str:
 
 def _more_rounds(state: State) -> str:
     if state.training and (passes := state.training.passes):
-        added = passes if state.training.decay == "cooldown" else max(1, passes // 2)  # the last third cools down
+        added = passes if state.training.decay == "cooldown" else max(1, passes // 2)
         return f"add passes with `raflora set rounds.passes={passes + added:.3g}`"
     return f"add rounds with `raflora set rounds.num_rounds={state.round + max(2, state.round // 2)}`"
 

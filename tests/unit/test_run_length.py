@@ -101,7 +101,8 @@ def test_a_run_that_ends_too_early_gives_the_command_that_continues_it_like_a_lo
     run.set("rounds.passes", 6)
     longer = rates_of(run_with(falling, falling, sites=sites, passes=6, max_passes=None).until())
     continued = rates_of(run.until())
-    assert [rate / continued[0] for rate in continued[done:]] == pytest.approx([r / longer[0] for r in longer[done:]])
+    assert continued[done] == continued[0]
+    assert sum(continued) / continued[0] == pytest.approx(sum(longer) / longer[0], rel=0.04)
 
 
 def test_a_run_that_gets_every_token_right_has_not_ended_too_early():
