@@ -9,8 +9,9 @@ from statistics import fmean
 
 import pytest
 
+from benchmarks.facts import shares_in
 from benchmarks.headline_picture import bars, published
-from benchmarks.site_model_tables import ALONE, BASE, OWN, mean
+from benchmarks.site_model_tables import ALONE, BASE, OWN, global_adapter, mean
 from raflora.cli.main import main
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -83,6 +84,34 @@ def gain_rows():
         for (_, source, _), setting in with_default().items()
         for figure in (("test", "others") if source == "e2e" else ("right", "test", "others"))
     ]
+
+
+def fact_rows():
+    """Return each default's right answers, as the mean and the range of its seeds."""
+
+    def cell(shares):
+        spread = f" ({100 * min(shares):.0f} to {100 * max(shares):.0f})" if shares[1:] else ""
+        return f"{100 * fmean(shares):.0f}{spread}" if shares else "not run"
+
+    def shares(facts, arm):
+        return [shares_in(row) for row in rows_in("facts.jsonl") if (row["facts"], row["arm"]) == (facts, arm)]
+
+    return [
+        [*map(cell, zip(*shares(facts, arm), strict=True)), cell([each[0] for each in shares(facts, "pooled 1e-3 6")])]
+        for facts, arm in ((18, "default secure"), (36, "default"), (180, "default"))
+    ]
+
+
+def continued_rows():
+    rows = [row for row in rows_in("facts.jsonl") if "max_passes" in row["arm"]]
+    return [[f"{100 * share:.0f}" for share in shares_in(row)] for row in sorted(rows, key=lambda row: row["arm"])]
+
+
+def run_length_rows():
+    (today,) = rows_in("run-length.jsonl")
+    figures = ("right", 100, 1), ("others_right", 100, 1), ("test", 1, 3), ("others", 1, 3)
+    models = global_adapter(today["sites"]), today["sites"]
+    return [[f"{scale * mean(sites, name):.{digits}f}" for name, scale, digits in figures] for sites in models]
 
 
 def ratios_to_alone(setting):
@@ -181,6 +210,9 @@ def small_budget_rows():
 @pytest.mark.parametrize(
     ("page", "heading", "expected"),
     [
+        (RESULTS, "Facts", fact_rows),
+        (RESULTS, "Model", run_length_rows),
+        (BENCHMARKS, "Run", continued_rows),
         (RESULTS, "Task and metric", gain_rows),
         (RESULTS, "Task", worth_rows),
         (RESULTS, "Data and model", forgetting_rows),
@@ -194,6 +226,14 @@ def small_budget_rows():
 )
 def test_a_table_has_the_figures_of_its_file(page, heading, expected):
     assert [row[1:] for row in table_rows(page, heading)] == expected()
+
+
+def test_the_readme_has_the_clinics_facts_beside_their_numbers():
+    readme = " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
+    (row,) = (row for row in rows_in("facts.jsonl") if (row["source"], row["arm"]) == ("clinics", "default secure"))
+    _, own, others = shares_in(row)
+    assert f"{100 * own:.0f} % of the questions on its own facts and {100 * others:.0f} % of those on the" in readme
+    assert "recites {} of {} patients' numbers".format(*row["global"]["numbers"]) in readme
 
 
 def test_the_headline_has_the_figures_of_the_strongest_rival_in_the_chart():

@@ -80,10 +80,10 @@ async def test_the_consent_mentions_a_sketch_only_if_the_site_sends_one(tmp_path
 
 @pytest.mark.parametrize(
     ("flags", "records", "is_sized"),
-    [((), 40, True), ((), 400, False), (("--passes=3",), 40, False), (("--recipe=4",), 40, False)],
+    [((), 40, True), ((), 400, False), (("--passes=3",), 40, True), (("--recipe=4",), 40, False)],
 )
-def test_plan_counts_the_passes_and_the_drift_files_of_few_records(tmp_path, capsys, flags, records, is_sized):
+def test_plan_states_the_rate_and_counts_the_drift_files_of_few_records(tmp_path, capsys, flags, records, is_sized):
     file = init(tmp_path, *flags)
     assert main(["plan", str(file), "--model", str(tmp_path), "--sites", "8x9", f"--examples={records}"]) == 0
     said = " ".join(capsys.readouterr().out.split())
-    assert [words in said for words in ("rounds.passes = 4", "12 rounds", "drift files")] == [is_sized] * 3, said
+    assert [words in said for words in ("initial learning rate of 0.001", "drift files")] == [is_sized] * 2, said
