@@ -91,7 +91,9 @@ def finished(tmp_path_factory):
     with chdir(folder):
         base = save_published(Path("models/base"), "llama", initializer_range=0.2)
         (base / "chat_template.jinja").write_text(TEMPLATE)
+        write_records("contrary.jsonl", range(2), ["y", "x"])  # so that the local pass has something left to learn
         write_records("train.jsonl", range(16))
+        Path("train.jsonl").write_text(Path("train.jsonl").read_text() + Path("contrary.jsonl").read_text())
         write_records("test.jsonl", range(100, 109))
         run("init", "fed", "--model", "models/base", "--name=localhost", f"--port={free_port()}")
         asyncio.run(federate())
