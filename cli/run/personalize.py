@@ -73,7 +73,7 @@ async def personalize(
         print(json.dumps({**gain.as_json(), "folder": str(folder / HOME), **outdated}, indent=2, allow_nan=False))
     else:
         print(*table_lines(gain), *retention_warning(gain), gain.sentence, sep="\n")
-        print(f"Personalized adapter (PEFT format, stays at this site): {plain(str(folder / HOME))}")
+        print(f"This site's model (PEFT format, stays at this site): {plain(str(folder / HOME))}")
         if gain.models and (page := folder / PAGE_FILE).exists():
             print(f"The models' answers, to mark as right or wrong: {plain(str(page))}")
 

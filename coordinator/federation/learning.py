@@ -77,11 +77,16 @@ def improvement_is_known(state: State) -> bool:
 
 
 def unfinished_learning(state: State) -> Improvement | None:
-    """Return why a finished run would gain from more passes. A model that gets nearly all tokens right would not."""
+    """Return why a finished run would gain from more passes.
+
+    It would not if it gets nearly all tokens right, or if its cooldown has improved nothing.
+    """
     last = state.newest_evaluated
-    if last is None or _WRONG_TOKENS.of(last, state) < _WRONG_TOKENS.least:
+    if last is None or _WRONG_TOKENS.of(last, state) < _WRONG_TOKENS.least or (found := improvement_in(state)) is None:
         return None
-    return improvement_in(state)
+    decided = state.history[found.round - 1]
+    has_gained = any(each.of(decided, state) - each.of(last, state) >= each.least for each in (_LOSS, _WRONG_TOKENS))
+    return found if has_gained or decided is last else None
 
 
 def _compared(state: State) -> tuple[RoundRecord, RoundRecord] | None:

@@ -97,7 +97,7 @@ def test_with_replay_the_model_learns_its_task_and_keeps_its_answers(base):
 
 
 @pytest.mark.parametrize("packing", ["false", "true"])
-def test_a_site_whose_records_are_learned_makes_no_local_pass(base, packing, capfd):
+def test_a_site_whose_records_are_learned_makes_no_local_pass_until_they_change(base, packing, capfd):
     own = [f"data.packing={packing}", "data.max_length=256"]
     asyncio.run(federate(base, "a", *ONE_SITE, *LONG_ROUND, "training.replay=false", own=own))
     assert not list(Path("a").glob("home-work/*/home-*"))
@@ -107,6 +107,12 @@ def test_a_site_whose_records_are_learned_makes_no_local_pass(base, packing, cap
     assert gain["kept"] == "together"
     assert "needs no local pass" in gain["sentence"]
     assert [each.text for each in raflora.load("a").predict(ASKED[:2])] == ["ok", "ok"]
+
+    with Path("train.jsonl").open("a") as file:  # one wrong answer among forty
+        file.write(json.dumps(chat_of("3" * 50, "ok ok")) + "\n")
+    for _ in range(2):
+        assert main(["personalize", "a", "--again"]) == 0
+        assert list(Path("a").glob("home-work/*/home-*")), "no round has seen the new record"
 
 
 def test_replay_keeps_what_a_warm_starts_adapter_knew_and_not_what_the_base_model_said(base):

@@ -110,6 +110,14 @@ def test_a_run_that_gets_every_token_right_has_not_ended_too_early():
     assert next_step_of(run).headline == "Export the adapter"
 
 
+def test_a_run_whose_cooldown_gains_nothing_has_not_ended_too_early():
+    def until_the_decision(passes):
+        return falling(min(2, passes))
+
+    run = run_with(until_the_decision, until_the_decision, max_passes=None).until()
+    assert next_step_of(run).headline == "Export the adapter"
+
+
 def test_the_best_adapter_is_a_later_one_that_gets_more_tokens_right_at_a_higher_loss():
     def loss(passes):
         return 1 + (passes - 1) ** 2 / 10

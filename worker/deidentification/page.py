@@ -31,7 +31,7 @@ del { background: #ffdcd9; }
 ins { background: #d5f2d9; text-decoration: none; margin-left: .2em; }
 </style>
 <h1>Review of replaced identifiers</h1>
-<p class="warning"><b>This page shows original names and numbers. Keep it at your site.</b></p>
+<p class="warning"><b>This page shows original names and numbers, beside what the records say of these persons. Keep it at your site.</b></p>
 <p>{{ report.replaced.values() | sum | count_of }} identifiers were replaced with invented values, in
 {{ report.changed_records | count_of }} of {{ report.records | count_of }} records of {{ report.source }}.
 The result is {{ report.out }}. No record has left this machine.
@@ -59,7 +59,7 @@ phone number, a drug or an eponym. Protect those with <code>--keep FILE</code>.<
 <tr><td>{{ report.out }}</td><td>The records to train on, with whatever was missed{% if report.group_column %}, and with
 the original {{ report.group_column }}, which is not trained{% endif %}.</td></tr>
 <tr><td>{{ report.originals }}, and this page</td><td>Each original value with its replacement.
-<code>raflora delete-texts</code> deletes both. When a person opts out, the worker removes their values and deletes
+<code>raflora delete-texts</code> with the cleaned file or the state folder deletes both. When a person opts out, the worker removes their values and deletes
 this page.</td></tr>
 <tr><td>{{ report.secret }}</td><td>The secret that selects the replacements. Whoever has it can test a guess of an
 original value.</td></tr>

@@ -16,6 +16,8 @@ from raflora.worker.readers.source_digest import DIGEST_LENGTH, content_digest, 
 _FILE = "trained-on"  # in the work folder: the digest of the data on which its adapters were trained
 _AGAIN_FILE = "again"  # beside it: the settings of an unfinished `raflora personalize --again`
 _SETTINGS_FILE = "trained-with"  # beside it: the data settings with which they were trained
+_CHANGED_FILE = "changed-after-round"  # beside it: the last round before `--again` found other data
+OPT_OUTS = "the list of opt-outs"
 # The digests stand for the files, and the other keys only choose test records, change words or save time.
 _NOT_COMPARED = {
     *("train", "opt_out", "opt_out_may_match_nobody", "test", "test_split", "holdout"),
@@ -48,7 +50,7 @@ def changed_data(earlier: DataDigests, later: DataDigests) -> list[str]:
     """Return in words which of the files that are trained on are known to differ."""
     changes = {
         "the training data": differs(_of_records(earlier.train), _of_records(later.train)),
-        "the list of opt-outs": has_other_opt_outs(earlier.train, later.train),
+        OPT_OUTS: has_other_opt_outs(earlier.train, later.train),
     }
     return [name for name, has_changed in changes.items() if has_changed]
 
@@ -104,6 +106,17 @@ def fresh_runs(work: Path, data: DataConfig) -> Iterator[None]:
         write_durably(marker, settings)
     yield
     marker.unlink()
+
+
+def note_changed_data(work: Path, last_round: int) -> None:
+    """Record that the rounds up to this one have trained on other data than the site has now."""
+    write_durably(work / _CHANGED_FILE, str(last_round).encode())
+
+
+def has_changed_after(work: Path, last_round: int) -> bool:
+    """Return whether `note_changed_data` applies, because no later round has trained on the new data."""
+    marker = work / _CHANGED_FILE
+    return marker.is_file() and marker.read_bytes() == str(last_round).encode()
 
 
 def _discard_runs(work: Path) -> None:

@@ -13,13 +13,15 @@ from raflora.common.settings_paths import is_present
 from raflora.worker.agent.auth.identity import is_held, lock_state_dir
 from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
 from raflora.worker.agent.personalization import history
-from raflora.worker.agent.personalization.context import PersonalizationContext
+from raflora.worker.agent.personalization.context import WORK, PersonalizationContext
 from raflora.worker.agent.personalization.data_digest import (
+    OPT_OUTS,
     DataDigests,
     changed_settings,
     digests_of,
     fresh_runs,
     has_other_opt_outs,
+    note_changed_data,
 )
 from raflora.worker.agent.personalization.gain import Gain
 from raflora.worker.agent.personalization.history import absolute_data, held_out, with_test_of
@@ -32,7 +34,13 @@ from raflora.worker.agent.personalization.pipeline import (
     stored_gain_key,
 )
 from raflora.worker.agent.personalization.progress import PersonalizationProgress, read_progress
-from raflora.worker.agent.personalization.site_model import SiteModel, changes_since, load_as_trained, site_model
+from raflora.worker.agent.personalization.site_model import (
+    GLOBAL_ADAPTER,
+    SiteModel,
+    changes_since,
+    load_as_trained,
+    site_model,
+)
 from raflora.worker.agent.stored_texts import delete_texts_before_opt_outs
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig, WorkerConfig
@@ -144,6 +152,9 @@ async def personalize_again(
     digests = await asyncio.to_thread(digests_of, settings.data)
     with lock_state_dir(state_dir):
         await asyncio.to_thread(delete_texts_before_opt_outs, state_dir, settings.data)
+        model = site_model(state_dir)
+        if model and set(await asyncio.to_thread(changes_since, model, settings.data)) - {OPT_OUTS, GLOBAL_ADAPTER}:
+            await asyncio.to_thread(note_changed_data, state_dir / WORK, known.last_round)
         return await _watched(_in_this_process(_from_the_start, known, settings, digests), state_dir, on_progress)
 
 

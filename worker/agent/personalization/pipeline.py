@@ -5,6 +5,7 @@ This module never contacts the coordinator, and nothing that it produces leaves 
 
 import asyncio
 import json
+import shlex
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -82,7 +83,8 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
         return await make_model(bench, handed)
     model = await asyncio.to_thread(site_model, state_dir)
     if model and (changes := await asyncio.to_thread(changes_since, model, bench.config.data)):
-        log.warning("this site's model is kept", changed=changes, to_make_a_new_one="raflora personalize --again")
+        command = f"raflora personalize {shlex.quote(str(state_dir))} --again"
+        log.warning("this site's model is kept", changed=changes, to_make_a_new_one=command)
         return known
     if cached := gain_for_data(known, bench.config.data, bench.past.spared, bench.digests):
         return await make_model(bench, handed) if needs_more_time(cached, bench.config) else cached

@@ -32,6 +32,8 @@ _REPLACED = f".{HOME}-replaced"  # the model while its successor takes its name
 
 log = structlog.get_logger()
 
+GLOBAL_ADAPTER = "the global adapter"  # among the changes
+
 
 @dataclass(frozen=True)
 class Sources:
@@ -93,9 +95,9 @@ def changes_since(model: SiteModel, current: DataConfig | None = None) -> list[s
     state_dir = model.folder.parent
     past = read_history(state_dir)
     if (sources := model.sources) is None:
-        return ["the global adapter"] if past and max(past.plans, default=0) > model.record.num_rounds else []
+        return [GLOBAL_ADAPTER] if past and max(past.plans, default=0) > model.record.num_rounds else []
     start = past and (past.best or past.newest)
-    changes = ["the global adapter"] if start and not start.adapter.digest.startswith(sources.global_adapter) else []
+    changes = [GLOBAL_ADAPTER] if start and not start.adapter.digest.startswith(sources.global_adapter) else []
     if (made_with := sources.settings_in(state_dir) or (past.settings if past else None)) is None:
         return changes
     data = current or made_with.data

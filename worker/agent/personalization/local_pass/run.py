@@ -16,6 +16,7 @@ from raflora.common.telemetry.metric_names import TOKEN_ACCURACY
 from raflora.worker.agent.final_adapter import read_result
 from raflora.worker.agent.personalization.answer_page import write_compared_answers
 from raflora.worker.agent.personalization.context import PersonalizationContext
+from raflora.worker.agent.personalization.data_digest import has_changed_after
 from raflora.worker.agent.personalization.export import HOME, ExportContents, with_remainder, write_personalized
 from raflora.worker.agent.personalization.gain import BASE, TITLES, Gain
 from raflora.worker.agent.personalization.initialization import strongest_first
@@ -140,7 +141,10 @@ class LocalPass:
         return own, None
 
     async def _for_what_is_left(self, stage: Stage) -> Stage | None:
-        if self._candidates.is_trained(Kept.HOME, stage):
+        past = self._context.past
+        # In records that no round has seen, even a few wrong tokens are facts that are still to be learned.
+        has_new_records = not past.plans or has_changed_after(self._context.work, past.last_round)
+        if has_new_records or self._candidates.is_trained(Kept.HOME, stage):
             return stage
         accuracy = (await self._candidates.score(self._received, TRAINED)).metrics[TOKEN_ACCURACY]
         if (needed := for_what_is_left(stage, accuracy)) is None:
