@@ -13,7 +13,7 @@ from raflora.common.settings_paths import is_present
 from raflora.worker.agent.auth.identity import is_held, lock_state_dir
 from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
 from raflora.worker.agent.personalization import history
-from raflora.worker.agent.personalization.context import WORK, PersonalizationContext
+from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.data_digest import (
     OPT_OUTS,
     DataDigests,
@@ -24,7 +24,7 @@ from raflora.worker.agent.personalization.data_digest import (
     note_changed_data,
 )
 from raflora.worker.agent.personalization.gain import Gain
-from raflora.worker.agent.personalization.history import absolute_data, held_out, with_test_of
+from raflora.worker.agent.personalization.history import WORK, absolute_data, held_out, with_test_of
 from raflora.worker.agent.personalization.pipeline import (
     gain_for_data,
     last_gain,
