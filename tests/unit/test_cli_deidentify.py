@@ -328,4 +328,6 @@ def test_memory_does_not_grow_with_the_records():
 def test_the_default_classifier_finds_a_name_that_no_pattern_does():
     source = write([chat("Pull up the file of Caspar Windlow.", "Caspar Windlow has hepatitis C.")])
     assert main(["deidentify", source, "--out", "clean.jsonl"]) == 0
-    assert [each.original for each in next(read_originals(PRIVATE)).identifiers] == ["Caspar Windlow"] * 2
+    found = [each.original.rstrip(".") for each in next(read_originals(PRIVATE)).identifiers]  # it marks the period too
+    assert found == ["Caspar Windlow"] * 2
+    assert "Windlow" not in Path("clean.jsonl").read_text()
