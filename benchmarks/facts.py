@@ -9,7 +9,7 @@ Every site has the global rank.
             An answer is right if all of its tokens are.
 
 An arm is `default`, with any words of data_sizes.py such as `secure`, or `pooled RATE PASSES` for one machine with all
-records and AdamW. Constants are chosen on seeds from 100 on.
+records and AdamW. Seeds from 100 on are for choosing constants.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 

@@ -61,7 +61,7 @@ the original {{ report.group_column }}, which is not trained{% endif %}.</td></t
 <tr><td>{{ report.originals }}, and this page</td><td>Each original value with its replacement.
 <code>raflora delete-texts</code> with the cleaned file or the state folder deletes both. When a person opts out, the worker removes their values and deletes
 this page.</td></tr>
-<tr><td>{{ report.secret }}</td><td>The secret that selects the replacements. Whoever has it can test a guess of an
+<tr><td>{{ report.secret }}</td><td>The secret that selects the replacements. Its holder can test a guess of an
 original value.</td></tr>
 </table>
 <h2 id="frequent">Most often replaced values</h2>
