@@ -128,7 +128,8 @@ class DataConfig(Section):
     `holdout` of the training data is held out as the test split."""
     holdout: Probability = 0.1
     """Fraction of the training data that is held out as the test split when `test` is unset. A hash of each
-    record's group, or else of its input, decides, so the fraction is met only on average."""
+    record's group, or else of its input, decides, so the fraction is met only on average. Without a
+    privacy budget, a site with fewer than 100 groups or inputs starts with at least this fraction, rounded down."""
     group_column: str | None = None
     """Column with a group id (a patient, a speaker) for a grouped train/test split: all records of a group end up
     in the same split, and a privacy budget protects the group as a whole. Joining sets it if a column has a usual

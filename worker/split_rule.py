@@ -43,8 +43,8 @@ class SplitRule:
     """The rule of one site."""
 
     method: SplitMethod = SplitMethod.STABLE
-    min_holdout: float = 0.0  # holds out one person or record at a site so small that `data.holdout` would hit none
-    max_holdout: float = 1.0  # trains on one at a site where it would hit all
+    min_holdout: float = 0.0  # what sites of releases up to 0.11.0 have in place of `also_held`
+    max_holdout: float = 1.0  # trains on one person or input at a site where `data.holdout` would hit all
     with_answers: bool = False  # a text's input includes its answer, so that one instruction may serve many records
     task: str = ""  # which decides what a record's input is
     data_digest: str = ""  # of both sides of a legacy split, which holds only for the data that it was made of
@@ -53,6 +53,7 @@ class SplitRule:
     reads_documents: bool = True  # the default of data.documents; releases up to 0.6.0 read a .txt file by line
     has_topics: bool = True  # "training" in a part's name may be a topic; at an older site it always names the split
     reads_marks: bool = True  # worker/readers/split_marks.py; an older site keeps its records, and is warned instead
+    also_held: tuple[float, ...] = ()  # the hashes that fill up a small site's test split to `data.holdout`
 
     @property
     def is_legacy(self) -> bool:

@@ -1,5 +1,6 @@
 """The test split follows the person, and no record decides how another is read."""
 
+import json
 import random
 from types import SimpleNamespace
 
@@ -115,6 +116,37 @@ def test_a_small_site_holds_out_one_record_and_keeps_it(site):
     first.records.note(Use.TRAINED, 1)
     assert len(first.test) == 1
     assert loaded(site, NOTES).test & {one["n"] for one in few} == first.test
+
+
+def unlucky_notes(folder):
+    """Return 40 notes of which the hash holds out one, and all notes that it holds out."""
+    whole = loaded(folder, NOTES)
+    return [NOTES[n] for n in (min(whole.test), *sorted(whole.train)[:39])], whole.test
+
+
+def test_a_small_site_holds_out_its_tenth_and_later_records_follow_the_hash(site, tmp_path_factory):
+    few, by_hash = unlucky_notes(tmp_path_factory.mktemp("other"))
+    first = loaded(site, few)
+    first.records.note(Use.TRAINED, 1)
+    assert len(first.test) == 4
+    assert loaded(site, few[::-1]).test == first.test
+    assert loaded(site, NOTES).test == first.test | by_hash
+
+
+def test_with_a_budget_a_small_site_adds_nothing_to_the_hash(site, tmp_path_factory):
+    few, by_hash = unlucky_notes(tmp_path_factory.mktemp("other"))
+    assert loaded(site, few, epsilon=8).test == {min(by_hash)}
+
+
+def test_a_small_site_that_has_trained_under_an_earlier_release_keeps_its_split(site, tmp_path_factory):
+    few, by_hash = unlucky_notes(tmp_path_factory.mktemp("other"))
+    loaded(site, few, epsilon=8).records.note(Use.TRAINED, 1)  # the hash alone decides, as it did then
+    stored = json.loads((site / "state" / FILE).read_text())
+    del stored["also_held"]
+    (site / "state" / FILE).write_text(json.dumps(stored | {"with_answers": False}))
+    with capture_logs() as logs:
+        assert loaded(site, few).test == {min(by_hash)}
+    assert "held-out records stay in the training split" not in [line["event"] for line in logs]
 
 
 def test_a_small_site_trains_on_one_record_even_if_the_hash_holds_out_all(tmp_path):

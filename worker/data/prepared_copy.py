@@ -170,6 +170,7 @@ class PreparedCopy:
             "data": asdict(_Contents(**{each.name: getattr(data, each.name) for each in fields(_Contents)})),
             "units": [(units.records, units.groups) for units in (data.train_units, data.test_units)],
             "rule": {name: getattr(split.rule, name) for name in ("min_holdout", "max_holdout", "with_answers")},
+            "also_held": split.rule.also_held,
             "split": {"digest": split.digest, "is_same_file": split.is_same_file},
             "events": [event for event in events if event["fields"].get("why") not in self._unread],
         }
@@ -177,6 +178,7 @@ class PreparedCopy:
 
     def _open(self, rule: SplitRule) -> LocalData:
         contents = json.loads((self.folder / _CONTENTS_FILE).read_bytes())
+        rule = replace(rule, **contents["rule"], also_held=tuple(contents.get("also_held", ())))
         records = [self.folder / f"{side}-records.arrow" for side in _SIDES]
         train, test = (ArrowSequence(path, _restored) for path in records)
         train_units, test_units = (
@@ -189,7 +191,7 @@ class PreparedCopy:
             test_rows=ArrowSequence(records[1], lambda one: _restored(one).row),
             train_units=train_units,
             test_units=test_units,
-            split=SiteSplit(train, test, replace(rule, **contents["rule"]), **contents["split"]),
+            split=SiteSplit(train, test, rule, **contents["split"]),
             store=self,
             **vars(_CONTENTS.validate_python(contents["data"])),
         )

@@ -117,6 +117,5 @@ def split_digest(config: WorkerConfig) -> str:
     rule = read_rule(config.state_dir)
     if rule.is_legacy:
         return settings_digest(config.data)
-    return sha256(
-        repr((settings_digest(config.data), rule.task, rule.with_answers, rule.min_holdout, rule.max_holdout)).encode()
-    ).hexdigest()[:16]
+    deciding = settings_digest(config.data), rule.task, rule.with_answers, rule.min_holdout, rule.max_holdout
+    return sha256(repr((*deciding, *rule.also_held)).encode()).hexdigest()[:16]

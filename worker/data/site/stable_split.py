@@ -2,6 +2,7 @@
 
 No seed, row number, label or other record enters the hash, so the split is the same in every export and federation.
 What the site has used before overrides the hash, so that a record stays on its side even if its ID changes.
+A small site without a privacy budget adds to its test split once, before it first trains.
 """
 
 import math
@@ -22,6 +23,7 @@ from raflora.worker.split_rule import SplitRule, Use
 Sides: TypeAlias = tuple[list[KeyedRow], list[KeyedRow]]  # the training and the test records
 
 _TRAINED = (Use.TRAINED, Use.PERSONALIZED)
+_FEW_PLACES = 100  # persons or inputs; among fewer, the hash often holds out far less than its share
 _MOST_ANSWERS = 16  # per question; a prompt with more answers is a shared instruction
 _SHARED_SHARE = 0.2  # of the records; if so many have a shared instruction, prompts cannot decide the split
 
@@ -30,19 +32,21 @@ log = structlog.get_logger()
 
 def first_rule(rule: SplitRule, records: Sequence[KeyedRow], config: DataConfig, *, has_budget: bool) -> SplitRule:
     """Return the rule for a site that has used no record yet. With a budget, it does not depend on the records."""
-    rule = replace(rule, min_holdout=0.0, max_holdout=1.0)
+    rule = replace(rule, min_holdout=0.0, max_holdout=1.0, also_held=())
     if has_budget:
         return replace(rule, with_answers=True)
     answers = Counter(given for given, _ in {(one.given, one.answer) for one in records})
     most = max(1, min(_MOST_ANSWERS, len(records) // 5))
     num_shared = sum(answers[one.given] > most for one in records)
     rule = replace(rule, with_answers=num_shared > _SHARED_SHARE * len(records))
-    places = {_place(one, rule) for one in records}
-    if config.test is None and len(places) > 1 and min(places) >= config.holdout:
-        return replace(rule, min_holdout=math.nextafter(min(places), 1.0))
-    if config.test is None and max(places) < config.holdout:
-        return replace(rule, max_holdout=max(places))
-    return rule
+    if config.test is not None:
+        return rule
+    places = sorted({_place(one, rule) for one in records})
+    if places[-1] < config.holdout:
+        return replace(rule, max_holdout=places[-1])
+    wanted = math.floor(round(config.holdout * len(places), 6)) if len(places) < _FEW_PLACES else 0
+    first = places[: min(max(1, wanted), len(places) - 1)]
+    return replace(rule, also_held=tuple(place for place in first if place >= config.holdout))
 
 
 def hold_out(records: Sequence[KeyedRow], config: DataConfig, rule: SplitRule) -> Sides:
@@ -50,7 +54,8 @@ def hold_out(records: Sequence[KeyedRow], config: DataConfig, rule: SplitRule) -
     share = min(max(config.holdout, rule.min_holdout), rule.max_holdout)
     sides: Sides = [], []
     for record in records:
-        sides[_place(record, rule) < share].append(record)
+        place = _place(record, rule)
+        sides[place < share or place in rule.also_held].append(record)
     return sides
 
 
