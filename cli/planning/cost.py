@@ -31,7 +31,7 @@ from raflora.common.recipe import partial_training
 from raflora.common.recipe.epoch_parts import parts_of
 from raflora.common.recipe.round_plan import MAX_EPOCH_PARTS
 from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
-from raflora.common.secure_aggregation.roster import MIN_BATCHES
+from raflora.common.secure_aggregation.roster import MIN_BATCHES, smaller_batch_advice
 from raflora.common.secure_aggregation.training_roster import core_refinement, steps_in
 from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
@@ -95,6 +95,7 @@ class PlanInputs:
     records_per_person: float = 1.0
     cores: Cores = field(default_factory=Cores)
     has_few_records: bool = False  # see Training.has_few_records
+    growth: float = 1.0  # the largest factor by which the coordinator may lengthen the run
 
     @property
     def trained_spec(self) -> AdapterSpec:
@@ -537,7 +538,7 @@ def _too_few_batches(site: PlannedSite, training: TrainingConfig) -> Iterator[st
     if site.knows_examples and batches < MIN_BATCHES:
         yield (
             f"{site.name}: cannot join: its records fill {batches} batches of {training.batch_size}, but secure "
-            f"aggregation needs {MIN_BATCHES}; initialize the federation with a smaller training.batch_size"
+            f"aggregation needs {MIN_BATCHES}. {smaller_batch_advice(site.profile.num_examples)}"
         )
 
 

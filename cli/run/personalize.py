@@ -19,6 +19,7 @@ from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.agent.personalization.export import HOME
 from raflora.worker.agent.personalization.gain import retention_warning, table_lines
+from raflora.worker.agent.personalization.messages import with_state_dir
 from raflora.worker.agent.personalization.on_demand import apply_opt_outs, personalize_again, request_personalization
 from raflora.worker.agent.personalization.progress import PersonalizationProgress, phase_name
 from raflora.worker.agent.stored_texts import PAGE_FILE
@@ -72,7 +73,7 @@ async def personalize(
         outdated = {"changes": changes} if changes else {}
         print(json.dumps({**gain.as_json(), "folder": str(folder / HOME), **outdated}, indent=2, allow_nan=False))
     else:
-        print(*table_lines(gain), *retention_warning(gain), gain.sentence, sep="\n")
+        print(*table_lines(gain), *retention_warning(gain), with_state_dir(gain.sentence, folder), sep="\n")
         print(f"This site's model (PEFT format, stays at this site): {plain(str(folder / HOME))}")
         if gain.models and (page := folder / PAGE_FILE).exists():
             print(f"The models' answers, to mark as right or wrong: {plain(str(page))}")

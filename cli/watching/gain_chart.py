@@ -60,6 +60,7 @@ class GainChart:
     caption: str
     bars: tuple[Bar, ...]
     zero: float  # the place of no gain
+    scale: str  # the axis in words
 
 
 def gain_chart(status: pb.FederationStatus) -> GainChart:
@@ -78,7 +79,11 @@ def gain_chart(status: pb.FederationStatus) -> GainChart:
         verdict = _VERDICTS[outcome] + ", lower loss" * site.has_lower_loss
         low, value, high = ((each - start) / length for each in (low, value, high))
         bars.append(Bar(site.client_id, low, value, high, outcome, figure, verdict))
-    return GainChart(_caption(status, len(bars)), tuple(bars), abs(start) / length)
+    scale = (
+        f"Scale: {100 * start:+.1f} to {100 * max(ends):+.1f} points. "
+        "The vertical line is no gain, and the thin one the 95 % interval."
+    )
+    return GainChart(_caption(status, len(bars)), tuple(bars), abs(start) / length, scale if bars else "")
 
 
 def format_gain(gain: SiteGain) -> str:

@@ -58,7 +58,8 @@ def chart_screen(chart: GainChart) -> Group:
     for bar in chart.bars:
         cells = Text(_drawn(bar, chart.zero), _STYLES[bar.outcome]), Text(plain(bar.figure)), bar.verdict
         table.add_row(Text(plain(bar.site)), *cells)
-    return Group(Text(chart.caption), *([table] if chart.bars else []))
+    caption = Text(chart.caption)
+    return Group(caption, table, Text(chart.scale, "dim")) if chart.bars else Group(caption)
 
 
 def _drawn(bar: Bar, zero: float) -> str:

@@ -204,7 +204,7 @@ def energy_comparison(left_title: str, left: Partitions, right_title: str, right
 def spectrum_line(summary: status_pb2.RoundSummary) -> Text:
     """Render a one-line summary of the energy spectrum."""
     return Text(
-        f"rho {summary.rho:.3f} (share within the smallest rank)  effective rank {summary.effective_rank:.1f}  "
+        f"{percent(summary.rho)} of the energy within the smallest rank  effective rank {summary.effective_rank:.1f}  "
         f"99 % of the energy in {counted(summary.rank_99, 'direction')}  "
         f"{percent(summary.energy_lost)} lost to truncation"
     )
@@ -222,8 +222,6 @@ def round_line(summary: status_pb2.RoundSummary, num_rounds: int) -> Text:
         *([("  balanced ", "dim"), (percent(balanced), "bold green")] if balanced is not None else []),
         ("  loss ", "dim"),
         loss,
-        ("  rho ", "dim"),
-        f"{summary.rho:.3f}",
         ("  effective rank ", "dim"),
         f"{summary.effective_rank:.1f}",
         ("  up ", "dim"),

@@ -268,3 +268,13 @@ class Roster:
             organisation = self.member(client_id).organisation
             totals[organisation] = totals.get(organisation, 0.0) + amount
         return totals
+
+
+def smaller_batch_advice(num_examples: int) -> str:
+    """Return the remedy for a site whose records fill fewer than MIN_BATCHES batches."""
+    if not (batch_size := num_examples // MIN_BATCHES):
+        return "Add records"
+    return (
+        f"Add records, or have the operator run `raflora set training.batch_size={batch_size}` "
+        "and then start the worker again"
+    )

@@ -5,7 +5,7 @@ import sys
 from typing import Literal
 
 import structlog
-from structlog.typing import Processor
+from structlog.typing import EventDict, Processor, WrappedLogger
 
 LogFormat = Literal["text", "json"]
 
@@ -32,6 +32,7 @@ def set_up_logs(log_format: LogFormat, level: str, **context: str) -> None:
         processors=[
             structlog.stdlib.ProcessorFormatter.remove_processors_meta,
             structlog.processors.format_exc_info,
+            *([] if log_format == "json" else [_named_by_phase]),
             renderer,
         ],
         foreign_pre_chain=shared,
@@ -50,3 +51,10 @@ def set_up_logs(log_format: LogFormat, level: str, **context: str) -> None:
     )
     structlog.contextvars.clear_contextvars()
     structlog.contextvars.bind_contextvars(**context)
+
+
+def _named_by_phase(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
+    """Show people the name of a phase. Programs get its released event name, which is in the JSON log."""
+    if "phase" in event:
+        event["event"] = event.pop("phase")
+    return event

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence, Set
 
+from raflora.common.recipe.epoch_parts import count_parts
 from raflora.common.text.durations import approximate_duration
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.small_sites import skipped_in
@@ -55,6 +56,24 @@ def passes_sentences(state: State, sites: Sequence[Participation], number: int) 
     until = "" if number == state.adapter_round else f", up to round {number}"
     if state.lineage_of(number):
         yield f"Passes over the sites' records: {_passes({each.client_id: each.passes for each in sites})}{until}."
+        yield from repeat_sentences(state)
+
+
+def repeat_sentences(state: State) -> Iterator[str]:
+    """Yield why some sites make more passes than `rounds.passes`."""
+    planning = state.known_rules.planning
+    training = state.training
+    if not (planning and training and training.passes):
+        return
+    most = planning.epoch_parts
+    profiles = {site.client_id: site.profile for site in state.enrolled_to_train if not site.profile.privacy}
+    parts = {name: count_parts(each.examples_in_batches, most, training.batch_size) for name, each in profiles.items()}
+    if small := {name for name in parts if parts[name] < most}:
+        yield (
+            f"The records at {named_sites(state, small)} are too few to fill the {most} rounds of a pass, so they are "
+            f"repeated: rounds.passes = {training.passes:g} makes up to "
+            f"{training.passes * most / min(parts.values()):.3g} passes there."
+        )
 
 
 def sample_sentences(state: State, scored: RoundRecord | None) -> Iterator[str]:

@@ -19,6 +19,7 @@ from raflora.coordinator.watching.main_score import (
     scoring_of,
     site_scores,
 )
+from raflora.coordinator.watching.missing_score import scoring_obstacle
 from raflora.coordinator.watching.participation_words import named_sites
 
 _TITLES = {
@@ -56,6 +57,7 @@ _METHODS = {
 }
 _REFERENCES = {EXACT_MATCH: "short", FIELD_F1: "JSON", VALID_JSON: "JSON", ROUGE_L: "long"}
 _FEWER_RECORDS = "Answers are scored on fewer records than the other figures, because each site takes a sample."
+_TOO_FEW_ANSWERS = "The score of the generated answers is therefore only among the further figures (`--more`)."
 _CONSTANT_ANSWER = "always giving the same answer"
 
 
@@ -79,7 +81,9 @@ def quality_of(state: State, evaluated: MainScore, *, has_head: bool) -> Answer:
     more = (*(_in_full(state, each) for each in others), *_methods(state, evaluated))
     if score.has_too_few:
         advice = f"A score needs at least {MIN_TEST_RECORDS}. Sites add test records with `data.test`."
-        return Answer("Too few test records to judge", (_source(state, score), advice), more=more)
+        final = _TOO_FEW_ANSWERS if answer_scores(state) else " ".join(_without_answer_scores(state))
+        reasons = tuple(filter(None, (_source(state, score), advice, final)))
+        return Answer("Too few test records to judge", reasons, more=more)
     sites = site_scores(state, score)
     headline = _headline(score)
     doubts = [*_doubts(score), *_worst_site(state, score, sites), *_caveats(state, score), *_prompt_parts(state)]
@@ -223,13 +227,24 @@ def _caveats(state: State, score: MainScore) -> Iterator[str]:
             yield "Workers of an earlier release gave this score, which has no baseline."
     elif trivial := trivial_answers(state):
         yield f"{_headline(trivial)}, on too few records to judge. {_chance(trivial)}"
-    elif (scoring := scoring_of(state)) is not None:
+    elif answer_scores(state):
+        yield "The generated answers have no score: there are too few test records."
+    else:
+        yield from _without_answer_scores(state)
+
+
+def _without_answer_scores(state: State) -> Iterator[str]:
+    """Yield when the score of the generated answers comes, or why it does not."""
+    is_pending = state.is_scoring or not state.has_finished
+    scoring = scoring_of(state)
+    if obstacle := scoring_obstacle(state):
+        yield f"The generated answers {'will have' if is_pending else 'have'} no score: {obstacle}"
+    elif scoring is not None:
         why = "there are too few test records" if scoring.sums else scoring.withheld or "no site has sent one"
         yield f"The generated answers have no score: {why}."
         if scoring.withheld and len({each.profile.software_version for each in state.enrolled_to_train}) > 1:
             yield "The sites run different releases, whose scores may not add up. Upgrade all workers."
     elif state.known_rules.scores_answers and any(each.profile.scores_answers for each in state.clients.values()):
-        is_pending = state.is_scoring or not state.has_finished
         yield "Generated answers are scored when training ends." if is_pending else "No generated answers were scored."
 
 

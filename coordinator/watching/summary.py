@@ -32,6 +32,7 @@ from raflora.coordinator.watching.answer import Answer, capitalized
 from raflora.coordinator.watching.held_rank import held_rank, held_rank_sentence
 from raflora.coordinator.watching.lost_sites import lost_site_advice
 from raflora.coordinator.watching.main_score import MainScore, main_score
+from raflora.coordinator.watching.missing_score import scoring_obstacle
 from raflora.coordinator.watching.participation import Pace, participation_in
 from raflora.coordinator.watching.participation_words import (
     absence_headline,
@@ -39,6 +40,7 @@ from raflora.coordinator.watching.participation_words import (
     named_sites,
     pace_sentences,
     passes_sentences,
+    repeat_sentences,
     sample_sentences,
 )
 from raflora.coordinator.watching.private_quality import REMEDIES
@@ -46,7 +48,7 @@ from raflora.coordinator.watching.quality import quality_of, shown_score, trivia
 from raflora.coordinator.watching.verdict import Trend, Verdict, ended_too_early
 
 _ALARMS = (leakage.Verdict.LEAKS, leakage.Verdict.REVIEW)
-_AUDIT_EXPORT = "`raflora audit --config FILE --adapter FOLDER`"
+_AUDIT_EXPORT = "`raflora audit STATE_DIR --adapter FOLDER`"
 _SITE_MODELS = (
     "These scores are the global adapter's, which can be worse for a site than training alone. "
     "`raflora personalize STATE_DIR` shows a site's own model, and trains it if needed."
@@ -100,8 +102,9 @@ def summary_of(
         quality = replace(quality, details=(*quality.details, held_rank_sentence(state, held)))
     if manifest is not None and pace is not None and not state.is_paused and waiting is None:
         sentences = pace_sentences(pace, participation_in(state, manifest, state.adapter_round))
-        scoring = ["The final scoring of answers takes extra time."] * state.known_rules.scores_answers
-        next_step = replace(next_step, details=(*next_step.details, *sentences, *scoring))
+        will_score = state.known_rules.scores_answers and not scoring_obstacle(state)
+        scoring = ["The final scoring of answers takes extra time."] * will_score
+        next_step = replace(next_step, details=(*next_step.details, *sentences, *repeat_sentences(state), *scoring))
     return Summary(quality=quality, protection=protection, next_step=next_step, score=shown)
 
 
@@ -270,7 +273,7 @@ def _leakage_sentences(
         )
         if (claims := site_claims(state)) and all(claims):  # a site with a budget refuses the request
             is_joint = False
-        alone = "Each site can run `raflora audit --config FILE`"
+        alone = "Each site can run `raflora audit` on its state folder"
         how = "`raflora audit --all-sites` requests it" if is_joint else alone
         yield f"Leakage test: no result. {how}."
     if not tests and state.has_finished and number != state.adapter_round:

@@ -5,13 +5,14 @@ advice: nothing acts on it.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import compress
 from math import isnan, sqrt
 
 from raflora.common.modes import Protection
-from raflora.common.telemetry.metric_names import LOSS
+from raflora.common.reports.answer_scores import EXACT_MATCH
+from raflora.common.telemetry.metric_names import LOSS, WHOLE_ANSWERS
 from raflora.coordinator.federation.explain import has_paused_for_divergence
 from raflora.coordinator.federation.learning import improvement_is_known, unfinished_learning
 from raflora.coordinator.federation.provenance import site_claims
@@ -26,7 +27,7 @@ from raflora.coordinator.federation.scores import (
 )
 from raflora.coordinator.federation.state import RECENT_ROUNDS, State, StoppingRules
 from raflora.coordinator.global_adapter.merging import train_loss_of
-from raflora.coordinator.watching.main_score import score_in
+from raflora.coordinator.watching.main_score import answer_scores, score_in
 from raflora.coordinator.watching.participation_words import named_sites
 from raflora.coordinator.watching.private_quality import noised_score
 
@@ -116,10 +117,19 @@ def ended_too_early(state: State) -> Verdict | None:
     planning = state.known_rules.planning
     if not (state.has_finished and planning and planning.trains_until_learned) or any(site_claims(state)):
         return None
-    if (found := unfinished_learning(state)) is None:
+    if (found := unfinished_learning(state)) is None or _is_all_right(state):
         return None
     sentence = f"the run ended while it was still learning: {found.sentence} in round {found.round}"
     return Verdict(Trend.IMPROVING, sentence, _more_rounds(state))
+
+
+def _is_all_right(state: State) -> bool:
+    """Return whether every test record is answered right, so that a falling loss is no reason to train on."""
+    if any(each.rules.metric == EXACT_MATCH and each.estimate.value >= 1 for each in answer_scores(state)[:1]):
+        return True
+    last = state.newest_evaluated
+    shares = (replace(state.known_rules.stopping, metric=name) for name in ("accuracy", WHOLE_ANSWERS))
+    return last is not None and any(counted_value(last, rules) >= 1 for rules in shares)
 
 
 def _advice_without_scores(state: State) -> str:
@@ -182,7 +192,8 @@ def _progress(state: State, points: Sequence[_Point], rules: StoppingRules) -> V
         before = best
     if last.merit > before.merit + gain:
         before = _instead_of_trial(state, before, rules)
-    if is_over and rules.second_metric and improvement_is_known(state) and not unfinished_learning(state):
+    has_learned = rules.second_metric and improvement_is_known(state) and not unfinished_learning(state)
+    if is_over and (has_learned or _is_all_right(state)):
         return Verdict(Trend.PLATEAU, f"finished learning: {_course(state, rules.metric, points[0], last)}", _EXPORT)
     if last.merit > before.merit + gain:
         sentence = f"still improving{' at the last round' * is_over}: {_course(state, rules.metric, before, last)}"

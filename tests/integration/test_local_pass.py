@@ -282,7 +282,9 @@ async def test_a_restart_keeps_and_reports_the_comparison_of_a_site_with_a_small
         small = await joined(run, "a", 48, "policy.may_send_gain=true", "compared_prompts=0", held_out=0)
         assert "training alone needs more than 6 test records" in " ".join("".join(capsys.readouterr()).split())
         await asyncio.gather(work(small), work(await joined(run, "b", 48, "home=off", "compared_prompts=0")))
-        assert "Set data.test to more than 6 " in (await run("personalize", "a")).out
+        told = (await run("personalize", "a")).out
+        assert "Set data.test to more than 6 " in told
+        assert "STATE_DIR" not in told
         compared = (await run("personalize", "--config", "a.toml", "--set", "data.test=b-test.jsonl")).out
         assert "Local-only adapter" in compared
         await work(small.model_copy(update={"data": small.data.model_copy(update={"test": test_file})}))

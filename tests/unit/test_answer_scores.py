@@ -201,3 +201,42 @@ def test_a_loss_is_unstable_only_outside_the_best_round_s_interval(loss, is_unst
 @pytest.mark.parametrize(("rises", "trend"), [((1.19,), "plateau"), ((1.06, 1.12, 1.19), "unstable")])
 def test_a_rise_within_the_interval_is_no_improvement_and_counts_if_it_lasts(rises, trend):
     assert verdict_of(trained(losses=(1.3, 1.0, *rises), num_rounds=9), 1.0).trend == trend
+
+
+def with_test_records(state, **counts):
+    for name, count in counts.items():
+        client = state.clients[name]
+        state = state.with_client(replace(client, profile=replace(client.profile, num_eval_examples=count)))
+    return state
+
+
+@pytest.mark.parametrize(("num_rounds", "verb"), [(5, "will have"), (2, "have")])
+def test_the_status_says_why_a_secure_sum_of_answer_scores_cannot_come(num_rounds, verb):
+    state = with_test_records(trained("ada", "bob", num_rounds=num_rounds), cem=1)
+    state = scored(state, ada=totals(LABELS, LABELS), bob=totals(LABELS, LABELS)) if state.is_scoring else state
+    assert "no score" not in " ".join(quality(state).details)
+    rules = replace(state.known_rules, masks_updates=True, sums_reports=True, min_organisations=3)
+    assert (
+        quality(replace(state, rules=rules, scorings=()))
+        .details[-1]
+        .endswith(
+            f"The generated answers {verb} no score: a secure sum needs 3 organizations, and only 2 can score "
+            "them. There are fewer than 3 test records at cem: restart the worker there with "
+            "`--set data.test=NEW_RECORDS`."
+        )
+    )
+
+
+def test_a_status_with_too_few_test_records_also_says_that_no_site_scores_answers():
+    state = started(num_rounds=1, evaluate_every=1, stopping=StoppingRules("eval_loss", False), scores_answers=True)
+    found = quality(answered(after(*one_round(), start=state), Evaluation(2, {"eval_loss": 1.0})))
+    assert found.headline == "Too few test records to judge"
+    assert found.details[-1].startswith("The generated answers have no score: no site can score them. At ada, bob")
+    assert f"policy.{ANSWER_SUMS.setting}" in found.details[-1]
+
+
+@pytest.mark.parametrize(("wrong", "advice"), [(0, "Export the adapter"), (4, "Train for more rounds")])
+def test_a_falling_loss_is_no_reason_for_more_rounds_once_all_answers_are_right(wrong, advice):
+    answers = ["maybe"] * wrong + LABELS[wrong:]
+    state = scored(trained("ada", losses=(3.0, 2.0, 1.0), num_rounds=3), ada=totals(LABELS, answers))
+    assert summary(state).next_step.headline == advice

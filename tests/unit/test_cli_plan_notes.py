@@ -36,6 +36,7 @@ def test_a_plan_names_sites_too_small_for_secure_aggregation(
     changes = {"aggregation": masks, "rounds__min_clients": 4, "rounds__quorum": 3, "training__batch_size": 32}
     told = told_plan(tmp_path, capsys, "--site a=8:80 --site b=8:97 --site c=8:900 --site d=8:900", **changes)
     assert "a: cannot join: its records fill 3 batches of 32, but secure aggregation needs 4" in told
+    assert "`raflora set training.batch_size=20`" in told
     assert "b: cannot join" not in told
 
 

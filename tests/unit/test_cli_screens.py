@@ -41,7 +41,7 @@ def test_the_status_screen_shows_round_clients_energies_and_forecast() -> None:
     assert "bob 4 done - 1 min 15 s late" in lines
     assert "Energy per rank partition after round 1" in lines
     assert f"1-2 {'█' * 36} 90.0 % 2 clients" in lines
-    assert any(line.startswith("rho 0.900 (share within the smallest rank) effective rank 3.2") for line in lines)
+    assert any(line.startswith("90.0 % of the energy within the smallest rank effective rank 3.2") for line in lines)
     assert any("accuracy 50.0 %" in line for line in lines)
     assert any(line.startswith("2 of 2 clients connected adapter traffic: up 0 B, down 3.0 MiB") for line in lines)
     assert lines[-1] == "Forecast: the energy above rank 2 would halve every 1.6 rounds"
@@ -150,7 +150,7 @@ def test_discarded_rounds_are_marked_among_the_kept_ones() -> None:
 
 def test_a_round_is_one_line() -> None:
     assert str(round_line(summary(3), num_rounds=20)) == (
-        "round  3/20  accuracy 50.0 %  loss 0.750  rho 0.900  effective rank 3.2  up 1.5 KiB  down 3.0 MiB  in 13.0 s"
+        "round  3/20  accuracy 50.0 %  loss 0.750  effective rank 3.2  up 1.5 KiB  down 3.0 MiB  in 13.0 s"
     )
 
 

@@ -108,7 +108,7 @@ def test_screens_and_metrics_show_the_gains() -> None:
         "mean": 0.0167,
         "scope": "",
         "words": "+1.7 points; 1 of 3 sites better, 1 worse, 1 inconclusive, 5 more did not report",
-        "chart": {"caption": f"{line}, 5 more did not report", "bars": (), "zero": 0},
+        "chart": {"caption": f"{line}, 5 more did not report", "bars": (), "zero": 0, "scale": ""},
     }
 
 
@@ -124,11 +124,12 @@ def test_the_first_answer_draws_each_gain_from_0_with_its_interval() -> None:
     status.clients_known = 3
     screen = shown(status_screen(status))
     first = [line.strip() for line in screen.partition("What protects it?")[0].splitlines()]
-    assert first[-3:] == [
+    assert first[-4:] == [
         "Gain over local-only training: -1.0 points of accuracy with personalization, -3.0 without; "
         "1 more did not report",
         "[red]0  ──██████│              -6.0 ± 2.0  worse",
         "[red]1      ────│████────────  +4.0 ± 8.0  inconclusive, lower loss",
+        "Scale: -8.0 to +12.0 points. The vertical line is no gain, and the thin one the 95 % interval.",
     ]
     assert screen.count("Gain over local-only training") == 1
 

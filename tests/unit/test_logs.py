@@ -90,3 +90,12 @@ def test_setting_up_again_replaces_the_context(capsys: pytest.CaptureFixture[str
     structlog.get_logger().info("joined")
     (line,) = capsys.readouterr().err.splitlines()
     assert json.loads(line)["client"] == "bob"
+
+
+@pytest.mark.parametrize(("log_format", "is_shown"), [("text", False), ("json", True)])
+def test_only_the_json_log_has_the_event_name_of_a_phase(log_format, is_shown, capsys) -> None:
+    set_up_logs(log_format, "info")
+    structlog.get_logger().info("training on at home", phase="local fine-tuning")
+    line = capsys.readouterr().err
+    assert "local fine-tuning" in line
+    assert ("at home" in line) == is_shown

@@ -8,6 +8,7 @@ from raflora.coordinator.federation.requests import ChangeRules, Join, RollBack
 from raflora.coordinator.federation.state import Profile
 from raflora.coordinator.federation.step import pending
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
+from raflora.coordinator.watching.participation_words import repeat_sentences
 from raflora.coordinator.watching.warnings import warnings_of
 
 USUAL = (1e-3, 3, False)
@@ -126,3 +127,12 @@ def test_the_status_names_a_worker_that_cannot_correct_its_drift(records, versio
     run.ask(Join("late", "late", Profile(2, records, min_round_examples=1, software_version=version)))
     found = warnings_of(run.state, run.manifest.aggregation.options)
     assert sum(each.startswith("no drift correction at late:") for each in found) == count
+
+
+def test_the_status_says_why_a_small_site_makes_more_passes():
+    run = federation([36, 400], passes=8, decay="cooldown").until(1)
+    assert list(repeat_sentences(run.state)) == [
+        "The records at site-0 are too few to fill the 3 rounds of a pass, so they are repeated: rounds.passes = 8 "
+        "makes up to 24 passes there."
+    ]
+    assert list(repeat_sentences(federation([400, 400], decay="cooldown").until(1).state)) == []

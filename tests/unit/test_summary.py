@@ -219,7 +219,7 @@ def test_a_leakage_test_counts_only_for_its_own_round_and_sites(shift: int, verd
     found = summary(state)
     expected = (f"Leakage test of round 2 at 2 of 3 sites: {verdict}.", "Round 1 has not been tested.")
     assert found.protection.details[3:5] == expected
-    assert found.protection.details[5].endswith("`raflora audit --config FILE --adapter FOLDER`.")
+    assert found.protection.details[5].endswith("`raflora audit STATE_DIR --adapter FOLDER`.")
     assert found.next_step.command.split()[1] == command
 
 

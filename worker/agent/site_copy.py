@@ -37,6 +37,7 @@ from raflora.worker.agent.personalization.history import (
     record_best,
     record_result,
 )
+from raflora.worker.agent.personalization.messages import with_state_dir
 from raflora.worker.agent.personalization.missed_rounds import note_missed_rounds
 from raflora.worker.agent.personalization.retention import check_retention
 from raflora.worker.agent.personalization.selection import Adapter as Kept
@@ -107,7 +108,7 @@ class SiteCopy:
     def closing_sentences(self, gain: Gain | None) -> tuple[str, ...]:
         """Return the verdict, what the copy keeps unless a warning or the table says so, and how to use it."""
         kept = () if gain and gain.retention else self._retention
-        verdict = (gain.sentence,) if gain else ()
+        verdict = (with_state_dir(gain.sentence, self._context.config.state_dir),) if gain else ()
         return (*verdict, *kept, *(f"{line[0].upper()}{line[1:]}" for line in self._usages(gain)))
 
     def _usages(self, gain: Gain | None) -> Iterator[str]:

@@ -26,11 +26,12 @@ const answer = ({ question, headline, details, more, command, needs_attention: n
     more.length > 0 && el("details", {}, el("summary", {}, "More figures"), more.map(paragraph)),
   );
 
-const gainChart = ({ chart: { caption, bars, zero } }) =>
+const gainChart = ({ chart: { caption, bars, zero, scale } }) =>
   el("figure", { id: "gains" },
     el("figcaption", {}, caption),
     bars.length > 0 && el("table", {}, el("tbody", {}, bars.map((each) =>
-      el("tr", {}, el("th", { scope: "row" }, el("bdi", {}, each.site)), el("td", {}, gainBar(each, zero)), el("td", {}, each.figure), el("td", {}, each.verdict))))));
+      el("tr", {}, el("th", { scope: "row" }, el("bdi", {}, each.site)), el("td", {}, gainBar(each, zero)), el("td", {}, each.figure), el("td", {}, each.verdict))))),
+    bars.length > 0 && el("small", {}, scale));
 
 const at = (place) => `${100 * place}%`;
 

@@ -33,9 +33,9 @@ def sized(training: Training, rules: Rules, records: Sequence[int]) -> Training:
 def sizing_sentence(training: Training, records: int) -> str:
     """Describe the result of `sized`."""
     return (
-        f"the sites have only {records} records, so they correct their drift, with an initial learning rate of "
-        f"{training.learning_rate:.3g} and rounds.passes = {training.passes:g} (rounds.adapt_to_size); "
-        "small sites repeat their records more often"
+        f"the sites have only {records} records, so the coordinator has chosen a learning rate of "
+        f"{training.learning_rate:.3g} and rounds.passes = {training.passes:g}, which needs no action "
+        "(rounds.adapt_to_size)"
     )
 
 
@@ -73,7 +73,7 @@ def _end(state: State, current: Training, given_rate: float) -> TrainingChanged:
     number = state.round + 1
     num_rounds = state.known_rules.num_rounds
     training = current.continued(number, like=number, num_rounds=num_rounds)
-    sentence = "the rule for few records no longer applies, so server momentum takes the place of drift correction"
+    sentence = "the rule for few records no longer applies, so training goes on with the usual settings"
     return _change(state, sentence, replace(training, learning_rate=rate, has_few_records=False), num_rounds)
 
 

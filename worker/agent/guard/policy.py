@@ -16,7 +16,7 @@ from raflora.common.modes import Protection
 from raflora.common.recipe.epoch_parts import examples_in_round
 from raflora.common.reports.quantities import SWITCHED
 from raflora.common.reports.sums import ANSWER_SCORES
-from raflora.common.secure_aggregation.roster import MIN_BATCHES
+from raflora.common.secure_aggregation.roster import MIN_BATCHES, smaller_batch_advice
 from raflora.worker.agent.messages import HandshakeResult, Task, TaskKind
 from raflora.worker.config import PrivacyPolicy, SitePolicy, WorkerConfig
 from raflora.worker.egress import SentSoFar
@@ -274,7 +274,7 @@ def check_batches(num_examples: int, batch_size: int) -> None:
     if (batches := math.ceil(num_examples / max(1, batch_size))) < MIN_BATCHES:
         raise PolicyRefused(
             f"secure aggregation: this site's records fill {batches} of the {MIN_BATCHES} batches of {batch_size} that "
-            f"are needed; {_TOO_SHORT}. Add records, or initialize a federation with a smaller training.batch_size"
+            f"are needed; {_TOO_SHORT}. {smaller_batch_advice(num_examples)}"
         )
 
 

@@ -1,7 +1,9 @@
 """One-sentence summaries of a site's gain over local-only training, or of why the gain cannot be measured."""
 
 import re
+import shlex
 from collections.abc import Sequence
+from pathlib import Path
 
 from raflora.worker.agent.messages import printable
 from raflora.worker.agent.personalization.selection import (
@@ -23,8 +25,8 @@ CUSTOM_SCRIPT_HINT = (
 _NO_COMPARISON = "Cannot compare with local-only training: "
 _MORE_RECORDS = " More test records would help (data.test, or your script's evaluation data)."
 _NEW_RECORDS = (
-    " Set data.test to more than {} new records (or give them to your script), "
-    "and run `raflora personalize --config FILE`."
+    " Set data.test to more than {} new records (or give them to your script): "
+    "`raflora personalize STATE_DIR --set data.test=NEW_RECORDS`."
 )
 _MAX_NAMED_CLASSES = 10
 _METRIC_NAMES = {
@@ -104,8 +106,13 @@ def metric_name(metric: str) -> str:
 def reason_in(sentence: str) -> str:
     """Extract the reason from a gain sentence that contains no result."""
     stored_by_0_3_0 = "What the federation gained you cannot be told: "
-    advice = r"\d+".join(map(re.escape, _NEW_RECORDS.split("{}")))
+    advice = r"\d+".join(map(re.escape, _NEW_RECORDS.partition(" (")[0].split("{}"))) + r".*?`\."
     return re.sub(advice, "", sentence.removeprefix(_NO_COMPARISON).removeprefix(stored_by_0_3_0))
+
+
+def with_state_dir(sentence: str, state_dir: Path) -> str:
+    """Fill in the folder of a stored sentence's commands. The model card shows that sentence, so it has no path."""
+    return sentence.replace("STATE_DIR", shlex.quote(str(state_dir)))
 
 
 def first_sentence(outcomes: Outcomes) -> str:

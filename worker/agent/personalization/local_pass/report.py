@@ -36,7 +36,10 @@ _FORGOTTEN = {
     Kept.HOME: "It knows the other sites' topics less well than the global adapter, which no site can measure.",
     Kept.ALONE: "It knows nothing that the other sites have taught.",
 }
-_USE_GLOBAL = "For questions on the other sites' topics, use the global adapter: `adapter` in the state folder."
+_USE_GLOBAL = (
+    "For questions on the other sites' topics, use the global adapter (`adapter` in the state folder) only if the "
+    "operator's `raflora status` recommends it."
+)
 
 
 def time_sentence(own: Stage | None, alone: Stage | None, seconds_per_step: float, *, is_cut: bool) -> str:
