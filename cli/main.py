@@ -20,6 +20,7 @@ from cyclopts import App, CycloptsError, Group, MissingArgumentError, Parameter,
 from rich.console import Console
 from rich.text import Text
 
+from raflora.cli.help_pages import asks_for_help, print_help
 from raflora.cli.support.errors import ExitCode, error_message, exit_code_of
 from raflora.cli.support.formatting import plain
 from raflora.common.errors import RafloraError
@@ -34,34 +35,35 @@ app = App(
     result_action="return_value",
 )
 
-_START = Group.create_ordered("Get started, in this order")
+_START = Group.create_ordered("Everyday commands, in the order of use")
 _MONITOR = Group.create_ordered("Monitor and evaluate")
 _OPERATE = Group.create_ordered("Operate")
 _PLAN = Group.create_ordered("Plan and simulate")
 _HELP = Group.create_ordered("Reference")
 
-# A command's help text is its docstring.
+# A command's help text is its docstring. The first group is that of cli/everyday.py.
 app.command("raflora.cli.one_machine.demo:demo", group=_START, sort_key=1)
-app.command("raflora.cli.setup.init:init", group=_START, sort_key=2)
-app.command("raflora.cli.run.coordinator:coordinator", group=_START, sort_key=3)
-app.command("raflora.cli.admin.site:app", name="site", group=_START, sort_key=4)
-app.command("raflora.cli.run.worker:worker", group=_START, sort_key=5)
-app.command("raflora.cli.watching.status:status", group=_START, sort_key=6)
-app.command("raflora.cli.results.export:export", group=_START, sort_key=7)
+app.command("raflora.cli.joining.deidentify:deidentify", group=_START, sort_key=2)
+app.command("raflora.cli.planning.plan:plan", group=_START, sort_key=3)
+app.command("raflora.cli.setup.init:init", group=_START, sort_key=4)
+app.command("raflora.cli.admin.site:app", name="site", group=_START, sort_key=5)
+app.command("raflora.cli.run.coordinator:coordinator", group=_START, sort_key=6)
+app.command("raflora.cli.run.worker:worker", group=_START, sort_key=7)
+app.command("raflora.cli.watching.status:status", group=_START, sort_key=8)
+app.command("raflora.cli.prediction.chat:chat", group=_START, sort_key=9)
+app.command("raflora.cli.prediction.predict:predict", group=_START, sort_key=10)
+app.command("raflora.cli.evidence.audit:audit", group=_START, sort_key=11)
+app.command("raflora.cli.results.export:export", group=_START, sort_key=12)
 app.command("raflora.cli.web.web:web", group=_MONITOR)
 app.command("raflora.cli.reports.data:data", group=_MONITOR)
 app.command("raflora.cli.watching.rounds:rounds", group=_MONITOR)
 app.command("raflora.cli.watching.clients:clients", group=_MONITOR)
 app.command("raflora.cli.watching.health:health", group=_MONITOR)
 app.command("raflora.cli.diagnosis.doctor:doctor", group=_MONITOR)
-app.command("raflora.cli.joining.deidentify:deidentify", group=_MONITOR)
 app.command("raflora.cli.run.privacy:privacy", group=_MONITOR)
 app.command("raflora.cli.run.delete_texts:delete_texts", group=_MONITOR)
-app.command("raflora.cli.evidence.audit:audit", group=_MONITOR)
 app.command("raflora.cli.evidence.verify:verify", group=_MONITOR)
 app.command("raflora.cli.run.personalize:personalize", alias="home", group=_MONITOR)
-app.command("raflora.cli.prediction.predict:predict", group=_MONITOR)
-app.command("raflora.cli.prediction.chat:chat", group=_MONITOR)
 app.command("raflora.cli.results.evaluate:evaluate", group=_MONITOR)
 app.command("raflora.cli.admin.operate:pause", group=_OPERATE)
 app.command("raflora.cli.admin.operate:resume", group=_OPERATE)
@@ -74,7 +76,6 @@ app.command("raflora.cli.admin.operate:set_rank", group=_OPERATE)
 app.command("raflora.cli.admin.access:app", name="access", group=_OPERATE)
 app.command("raflora.cli.admin.backup:backup", group=_OPERATE)
 app.command("raflora.cli.admin.backup:restore", group=_OPERATE)
-app.command("raflora.cli.planning.plan:plan", group=_PLAN)
 app.command("raflora.cli.planning.probe:probe", group=_PLAN)
 app.command("raflora.cli.setup.spec:spec", group=_PLAN)
 app.command(
@@ -97,10 +98,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     _never_fail_on_encoding()
     quiet_grpc_core()
     try:
-        group, rest = (app["site"], tokens[1:]) if tokens[:1] == ["site"] else (app, tokens)
-        if not rest or rest[0] in app.help_flags:
-            group.resolved_commands()  # the command list shows each command's summary, so load them all
-        result = app(tokens, exit_on_error=False, print_error=False)
+        if asks_for_help(app, tokens):
+            print_help(app, tokens)
+            result = ExitCode.OK
+        else:
+            result = app(tokens, exit_on_error=False, print_error=False)
         sys.stdout.flush()
     except MissingArgumentError as error:
         command = " ".join(error.command_chain or ())

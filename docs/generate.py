@@ -11,17 +11,17 @@ import sys
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 
 import griffe
 from cyclopts import App, Argument
 from google.protobuf import descriptor_pb2
 
 import raflora
+from raflora.cli import everyday
 from raflora.cli import main as command_line
-from raflora.cli.setup.config import OVERRIDES, tables
+from raflora.cli.setup.config import OVERRIDES, everyday_table, tables
 from raflora.cli.support.connection import Connection
-from raflora.common.settings import Section
 from raflora.common.telemetry.metrics import MetricsConfig
 from raflora.common.telemetry.trackers import TrackingConfig
 from raflora.coordinator.config import CoordinatorConfig, MethodConfig, TrainingConfig
@@ -72,15 +72,27 @@ def _escape(text: str) -> str:
 def _cli() -> Iterator[str]:
     yield "# Command-line (CLI) reference"
     yield _NOTICE.format("the commands in cli/")
-    yield "`raflora --help` lists the commands, and `raflora COMMAND --help` prints the same options as this page."
-    yield "## Exit codes"
-    yield _table(("Code", "Meaning"), re.findall(r"(?m)^    (\d+) +(.+)", command_line.__doc__ or ""))
+    yield "## Everyday commands"
+    yield (
+        "Most federations need only these, in this order. `raflora --help` and `raflora COMMAND --help` show the\n"
+        "same commands and options, and with `--all` everything on this page."
+    )
+    yield _table(("Command", "What it does", "Everyday options"), map(_everyday_row, everyday.COMMANDS))
+    for name, command in _subcommands(command_line.app):
+        yield from _command(f"raflora {name}", command, level=2)
     yield "## Connection options"
     yield "The commands that call the coordinator share these options."
     shared = [argument for argument in _arguments(command_line.app["status"]) if _is_connection_option(argument)]
     yield _table(("Option", "Default", "Description"), map(_option_row, shared))
-    for name, command in _subcommands(command_line.app):
-        yield from _command(f"raflora {name}", command, level=2)
+    yield "## Exit codes"
+    yield _table(("Code", "Meaning"), re.findall(r"(?m)^    (\d+) +(.+)", command_line.__doc__ or ""))
+
+
+def _everyday_row(name: str) -> tuple[str, str, str]:
+    command = command_line.app.parse_commands(name)[1][-1]
+    link = f"[`raflora {name}`](#raflora-{name.replace(' ', '-')})"
+    options = ", ".join(f"`{option}`" for option in everyday.COMMANDS[name])
+    return link, inspect.cleandoc(command.help).partition("\n")[0], options
 
 
 def _subcommands(app: App) -> Iterator[tuple[str, App]]:
@@ -99,7 +111,11 @@ def _command(name: str, command: App, level: int) -> Iterator[str]:
         yield f"```text\n{' '.join([name, *usage, *['[OPTIONS]'] * (len(positional) < len(arguments))])}\n```"
         own = [argument for argument in arguments if not _is_connection_option(argument)]
         described = [argument for argument in own if argument.parameter.help or argument not in positional]
-        yield _table(("Argument", "Default", "Description"), map(_option_row, described))
+        usual = everyday.COMMANDS.get(name.removeprefix("raflora "))
+        advanced = [each for each in described if usual and each not in positional and each.name not in usual]
+        first = [each for each in described if each not in advanced]
+        yield _table(("Argument", "Default", "Description"), map(_option_row, first))
+        yield _table(("Advanced option", "Default", "Description"), map(_option_row, advanced))
         if len(own) < len(arguments):
             yield "The command also takes the [connection options](#connection-options)."
     for inner_name, inner in _subcommands(command):
@@ -129,49 +145,6 @@ def _option_row(argument: Argument) -> tuple[str, str, str]:
 
 # --- settings
 
-_MAIN_COORDINATOR_SETTINGS = {
-    "rounds.passes": "The score is still rising at the end, or stops rising early.",
-    "rounds.min_clients": "A round should not open until more sites are connected.",
-    "rounds.quorum": "A round should need the updates of more or fewer sites.",
-    "rounds.max_wait_seconds": "A slow site misses its rounds, or uploads partial updates.",
-    "rounds.finish_in": "The federation must end within a given time.",
-    "training.learning_rate": "Training is unstable, or improves too slowly.",
-    "adapter.target_modules": "You want to adapt fewer layers for speed, or more for accuracy.",
-    "adapter.global_rank": "The adapter or its download is too large.",
-    "evaluation.metric": "Another metric should select the best adapter.",
-    "evaluation.patience": "Training should stop when the score no longer improves.",
-    "limits.max_examples": "No site should be able to claim an implausibly large weight.",
-}
-_MAIN_WORKER_SETTINGS = {
-    "data.train": "The training data has moved.",
-    "data.test": "You have a test split of your own.",
-    "data.group_column": "Several records belong to one person.",
-    "data.max_length": "Texts are truncated.",
-    "model.path": "You have a local copy of the base model.",
-    "model.quantization": "The base model does not fit in GPU memory.",
-    "batch_size": "A whole batch does not fit in GPU memory.",
-    "rank": "You want another LoRA rank than the measured one.",
-    "policy.require_masked": "The site must take part only under secure aggregation.",
-    "policy.privacy.epsilon": "The site needs differential privacy.",
-}
-
-
-def _main_settings(file: str, model: type[Section], reasons: Mapping[str, str]) -> str:
-    for key in reasons:
-        if not _has_setting(model, key):
-            raise ValueError(f"{file} has no setting {key}; update the main settings in docs/generate.py")
-    # The key is in the second column because tests/interface.py records a first column as a released name.
-    return _table(("Situation", f"Setting in `{file}`"), ((reason, f"`{key}`") for key, reason in reasons.items()))
-
-
-def _has_setting(model: Any, key: str) -> bool:
-    """Return whether a dotted key names a field of the model, also within an optional section."""
-    name, _, rest = key.partition(".")
-    field = getattr(model, "model_fields", {}).get(name)
-    if field is None:
-        return False
-    return not rest or any(_has_setting(inner, rest) for inner in get_args(field.annotation) or [field.annotation])
-
 
 def _configuration() -> Iterator[str]:
     tracking, metrics, training, method = (
@@ -185,13 +158,15 @@ def _configuration() -> Iterator[str]:
         "protection with [the options of `raflora init`](cli.md#raflora-init). Most federations change only the\n"
         "settings below, some of them [while they run](../how-to/operations.md)."
     )
-    yield _main_settings("federation.toml", CoordinatorConfig, _MAIN_COORDINATOR_SETTINGS)
-    yield _main_settings("worker.toml", WorkerConfig, _MAIN_WORKER_SETTINGS)
+    yield "In `federation.toml`:"
+    yield everyday_table(CoordinatorConfig, everyday.COORDINATOR_SETTINGS)
+    yield "In `worker.toml`:"
+    yield everyday_table(WorkerConfig, everyday.WORKER_SETTINGS)
     yield "## Files and overrides"
     yield (
         "Each process reads one TOML settings file at startup. "
         "`raflora config coordinator` and `raflora config worker`\n"
-        f"print these tables.\n{OVERRIDES}"
+        f"print the tables above, and with `--all` those below.\n{OVERRIDES}"
     )
     yield (
         "**A relative path starts at the working directory of the process**, not at the settings file. The paths that\n"

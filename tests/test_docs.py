@@ -4,7 +4,6 @@ The settings files in examples/ must be complete. A block in a page is a fragmen
 """
 
 import re
-import runpy
 import subprocess
 import sys
 import tomllib
@@ -15,6 +14,7 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
+from raflora.cli.setup.config import everyday_table
 from raflora.common.settings import Section, load_settings
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.simulation.experiment import ExperimentConfig
@@ -174,9 +174,8 @@ def test_generated_pages_are_current() -> None:
 
 @pytest.mark.parametrize("key", ["ranks", "data.trains", "policy.privacy.budget", "rank.max"])
 def test_a_main_setting_that_does_not_exist_stops_the_generator(key: str) -> None:
-    main_settings = runpy.run_path(str(ROOT / "docs/generate.py"))["_main_settings"]
-    with pytest.raises(ValueError, match=f"has no setting {key};"):
-        main_settings("worker.toml", WorkerConfig, {key: "A reason."})
+    with pytest.raises(ValueError, match="has no setting"):
+        everyday_table(WorkerConfig, {key: "A reason."})
 
 
 def test_links_in_code_blocks_and_external_urls_are_ignored() -> None:

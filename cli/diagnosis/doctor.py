@@ -178,7 +178,7 @@ async def _checks(
 def _advice(config: Path | None) -> str:
     if config is not None and not config.exists():
         return "pass the settings file with --config"
-    return "`raflora config worker` and `raflora config coordinator` list all settings"
+    return "`raflora config worker --all` and `raflora config coordinator --all` list all settings"
 
 
 def _settings(role: Role, config: Path | None, overrides: tuple[str, ...]) -> WorkerConfig | CoordinatorConfig:

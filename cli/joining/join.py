@@ -6,8 +6,8 @@ import shlex
 import signal
 import sys
 import tomllib
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
@@ -272,6 +272,25 @@ async def show_data(data: Path, model: ModelRequest, set_: Sequence[str]) -> Non
     print_section("counts", counted.lines)
     chosen = found.settings | counted.settings
     print_section("settings", (f"{key} = {value}" for key, value in chosen.items() if key not in settings))
+
+
+@asynccontextmanager
+async def trial_site(handshake: HandshakeResult, set_: Sequence[str]) -> AsyncIterator[WorkerConfig]:
+    """Yield the settings that joining would write, with the records prepared in a temporary state folder.
+
+    `set_` names the data and the model. Raises ConfigError.
+    """
+    set_up_logs("text", "warning")
+    with TemporaryDirectory() as scratch, _temporary_copy(Path(scratch), "."):
+        settings = _parsed(set_) | {"state_dir": _toml_string(scratch)}
+        draft = _settings_of(settings)
+        settings = _detected(draft, handshake).settings | settings
+        await asyncio.to_thread(require_hub, draft.model)
+        counted = await _counted(settings, draft.policy, handshake, may_group=True)
+        if counted.lines[0].startswith(NOT_COUNTED):
+            raise ConfigError(counted.lines[0])
+        adopt_pending(draft.state_dir)
+        yield _settings_of(settings | counted.settings)
 
 
 def _temporary_copy(state_dir: Path, folder: str) -> AbstractContextManager[None]:
@@ -580,7 +599,7 @@ def _as_toml(settings: Settings) -> str:
     for key, value in settings.items():
         section, _, name = key.rpartition(".")
         sections.setdefault(section, {})[name] = value
-    lines = ["# Worker settings for one site. Run `raflora config worker` to list all settings."]
+    lines = ["# Worker settings for one site. Run `raflora config worker --all` to list all settings."]
     for section, values in sections.items():
         lines += [f"\n[{section}]"] if section else []
         lines += [f"{name} = {value}" for name, value in values.items()]

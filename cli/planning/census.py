@@ -12,7 +12,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.ranks import grant_rank
 from raflora.coordinator.federation.state import MeasuredMemory, Profile, RankPolicy, Rules
 from raflora.coordinator.manifest import rules_of
-from raflora.worker.agent.profiling.measurement import FILE_NAME, read_probe
+from raflora.worker.agent.profiling.measurement import FILE_NAME, Probe, read_probe
 from raflora.worker.config import WorkerConfig
 
 _GROUP = re.compile(r"([0-9]{1,4})x([0-9]{1,6})")
@@ -33,6 +33,7 @@ class Census:
     is_private: bool = False  # all sites train with differential privacy
     tokens_per_second: tuple[str, ...] = ()  # NAME=NUMBER, in place of a probe's speed
     tokens: int = 1  # of an example
+    rehearsed: Profile | None = None  # this machine's, for the sites that have no probe
 
     @property
     def named_ones(self) -> frozenset[str]:
@@ -66,6 +67,8 @@ def sites_of(config: CoordinatorConfig, census: Census) -> ResolvedSites:
             f"No sites were given, so {len(candidates)} are assumed, based on rounds.min_clients and ranks.levels. "
             "Pass --sites 8x5,16x3, --site NAME=RANK:EXAMPLES or --probe FILE."
         )
+    if census.rehearsed:
+        candidates = [_like_rehearsed(each, census.rehearsed, is_private=census.is_private) for each in candidates]
     if len(candidates) > MAX_SITES:
         raise ConfigError(f"found {len(candidates)} sites; a plan supports at most {MAX_SITES}")
     if len({candidate.name for candidate in candidates}) != len(candidates):
@@ -82,6 +85,16 @@ def sites_of(config: CoordinatorConfig, census: Census) -> ResolvedSites:
         changes = ", ".join(f"{asked} to {granted}" for asked, granted in lowered)
         notes.append(f"The settings under [ranks] and adapter.global_rank lower rank {changes}.")
     return ResolvedSites(sites, sites[: len(census.named_ones)], tuple(notes))
+
+
+def _like_rehearsed(candidate: _Candidate, rehearsed: Profile, *, is_private: bool) -> _Candidate:
+    """Give a site this machine's speed and memory, and the rehearsal's number of records unless it has its own."""
+    own = candidate.profile
+    examples = own.num_examples if candidate.knows_examples else rehearsed.num_examples
+    if not own.measured:
+        speed = rehearsed.examples_per_second / (PRIVATE_STEP if is_private else 1.0)
+        own = replace(rehearsed, max_rank=min(own.max_rank, rehearsed.max_rank), examples_per_second=speed)
+    return _Candidate(candidate.name, replace(own, num_examples=examples), knows_examples=True)
 
 
 def _with_speeds(candidates: list[_Candidate], census: Census) -> list[_Candidate]:
@@ -146,17 +159,27 @@ def _probed(name: str, path: Path, bounds: tuple[int, int | None] | None, census
     rank, given_examples = bounds or (found.lora_rank, None)
     examples = given_examples or census.examples
     slower = PRIVATE_STEP if census.is_private and not probe.is_private else 1.0
-    profile = Profile(
-        max_rank=rank,
-        num_examples=examples or _UNKNOWN_EXAMPLES,
-        device=probe.device,
-        memory_bytes=probe.memory_bytes,
-        measured=MeasuredMemory(
-            found.line.base_bytes, found.line.bytes_per_rank, found.micro_batch, found.quantization
-        ),
-        examples_per_second=probe.examples_per_second(rank) / slower,
+    profile = profile_of(probe, rank)
+    profile = replace(
+        profile, num_examples=examples or _UNKNOWN_EXAMPLES, examples_per_second=profile.examples_per_second / slower
     )
     return _Candidate(name, profile, examples is not None)
+
+
+def profile_of(probe: Probe, rank: int) -> Profile:
+    """Return the profile with which the probed machine would join at this rank, without its number of records."""
+    found = probe.proposal
+    memory = None
+    if found is not None:
+        memory = MeasuredMemory(found.line.base_bytes, found.line.bytes_per_rank, found.micro_batch, found.quantization)
+    return Profile(
+        max_rank=rank,
+        num_examples=_UNKNOWN_EXAMPLES,
+        device=probe.device,
+        memory_bytes=probe.memory_bytes,
+        measured=memory,
+        examples_per_second=probe.examples_per_second(rank),
+    )
 
 
 def _name_of(path: Path) -> str:

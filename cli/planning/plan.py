@@ -1,9 +1,10 @@
 """`raflora plan`: estimate the cost of a federation before it starts. It contacts no site and changes nothing."""
 
+import asyncio
 import json
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -26,19 +27,21 @@ from raflora.cli.planning.round_time import Cores
 from raflora.cli.planning.rounds import with_planned_rounds, with_sized_training
 from raflora.cli.planning.sums_forecast import forecast_sums
 from raflora.cli.planning.tables import PlanAssumptions, plan_json, plan_screen
-from raflora.cli.setup.init import Passes, UpdateOptions, proposed_settings
-from raflora.cli.setup.init_model import ModelOptions
+from raflora.cli.planning.whole_time import Timings, whole_time
+from raflora.cli.setup.init import FinishIn, FromAdapter, UpdateOptions, proposed_settings
+from raflora.cli.setup.init_model import ModelOptions, prompt_for_model
 from raflora.cli.setup.model_files import MetadataUnavailable, local_copy, read_metadata
 from raflora.cli.support.base_location import noted_base
+from raflora.cli.support.errors import Failed
 from raflora.cli.support.libraries import load_libraries
 from raflora.cli.support.output import Format, print_screen
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError, RafloraError, WrongRank
 from raflora.common.lora.adapter import AdapterSpec, check_rank
 from raflora.common.modes import Protection, TrainedParts
-from raflora.common.recipe.defaults import RecipeChoice
-from raflora.common.settings import load_settings
-from raflora.common.tasks import IMAGE_TEXT, IMAGE_TEXT_TOKENS, Target, task_spec
+from raflora.common.settings import load_settings, read_toml
+from raflora.common.tasks import CUSTOM, IMAGE_TEXT, IMAGE_TEXT_TOKENS, Target, task_spec
+from raflora.common.text.durations import NO_LIMIT
 from raflora.common.text.text_files import read_text
 from raflora.common.validation import validate
 from raflora.coordinator.aggregation.methods import make_method
@@ -70,6 +73,9 @@ _FROM_FOLDER = "check the name, or download the model and pass its folder as --m
 
 Dtype = Literal["float32", "bfloat16", "float16"]
 Quantization = Literal["none", "8bit", "4bit"]
+Data = Annotated[
+    Path | None, Parameter(help="A site's records. Trains on a few of them, to give the whole time on this machine.")
+]
 
 
 @Parameter(name="*")
@@ -135,16 +141,26 @@ class PrivacyOptions:
 @Parameter(name="*")
 @dataclass(frozen=True)
 class PlannedModel(ModelOptions):
-    """The model, and the options of `raflora init` that take the place of a settings file."""
+    """The model and the task, as for `raflora init`."""
 
     model: str = ""
-    """A Hub ID or a folder. No weights are downloaded. Default: adapter.spec or model.base_model of FEDERATION."""
-    secure_aggregation: bool = False
-    """Plan a new federation with secure aggregation."""
-    recipe: RecipeChoice | None = None
-    """The recipe of a new language model. Default: that of `raflora init`."""
-    passes: Passes = None
-    """Passes over each site's records. The default depends on the task."""
+    """A Hub ID or a folder. Only --data downloads its weights. Default: the model of FEDERATION."""
+
+
+@Parameter(name="*")
+@dataclass(frozen=True)
+class InitOptions(UpdateOptions):
+    """The other options of `raflora init`, so that its command line can be planned as it is."""
+
+    epsilon: Annotated[float | None, Parameter(parse=False)] = None  # PrivacyOptions has the flag
+    from_adapter: FromAdapter = None
+    finish_in: FinishIn = NO_LIMIT
+    ask: Annotated[bool, Parameter(show=False)] = False
+    # These change no figure.
+    name: Annotated[tuple[str, ...], Parameter(show=False)] = ()
+    federation: Annotated[str, Parameter(show=False)] = ""
+    port: Annotated[int, Parameter(show=False)] = 0
+    if_missing: Annotated[bool, Parameter(show=False)] = False
 
 
 def plan(
@@ -153,6 +169,7 @@ def plan(
     ] = None,
     /,
     *,
+    data: Data = None,
     sites: Annotated[str, Parameter(help="The sites as comma-separated RANKxCOUNT, for example 8x5,16x3,64x1.")] = "",
     site: Annotated[
         tuple[str, ...],
@@ -169,6 +186,7 @@ def plan(
     ] = None,
     speeds: Speeds = Speeds(),
     subject: PlannedModel = PlannedModel(),
+    options: InitOptions = InitOptions(),
     step: SiteStep = SiteStep(),
     links: Bandwidth = Bandwidth(),
     promised: PrivacyOptions = PrivacyOptions(),
@@ -178,25 +196,25 @@ def plan(
 ) -> None:
     """Estimate the traffic, memory and time of a federation.
 
-    Takes a model with the options of `raflora init`, or the settings in FEDERATION, and a description of the sites.
-    Also forecasts what privacy costs, and rank collapse. Each figure is marked as exact, measured (with --probe)
-    or estimated.
+    Takes the options of `raflora init`, or the settings in FEDERATION, and your data or a description of the sites.
+    Also forecasts what privacy costs, and rank collapse. Each figure is marked as exact, measured or estimated.
     """
     # Environment overrides are meant for a coordinator or worker on this machine, not for that site.
     worker = None if step.worker is None else with_policy_file(settings_of(WorkerConfig, step.worker, environ={}))
     budget = _budget_of(worker, promised)
-    config = _planned_config(federation, subject, budget, set_, offline=offline)
-    noted = Path(noted_base(federation) if federation and config.adapter.spec is None else "")
-    if not subject.model and noted.name and noted.name == config.model.base_model and noted.is_dir():
-        subject = replace(subject, model=str(noted))
-    spec, base = _shapes(config, subject.model, offline=offline)
+    subject = PlannedModel(**asdict(prompt_for_model())) if options.ask and not subject.model else subject
+    options = replace(options, epsilon=budget.epsilon if budget and not federation else None)
+    config = _planned_config(federation, subject, options, set_, offline=offline)
+    model = subject.model or _local_model(config, federation)
+    spec, base = _shapes(config, model, offline=offline)
     if budget is None and config.aggregation.epsilon:
         budget = PrivacyPolicy(epsilon=config.aggregation.epsilon)
     setting = replace(_setting_of(config, base, step, worker, speeds), is_private=budget is not None)
+    timings = _timings(config, data, model, step, offline=offline) if data else None
     given = Census(
         sites, site, probe, examples, budget is not None, speeds.tokens_per_second, speeds.tokens or setting.tokens
     )
-    census = sites_of(config, given)
+    census = sites_of(config, replace(given, rehearsed=timings.profile) if timings else given)
     inputs = PlanInputs(
         config=config,
         spec=spec,
@@ -207,49 +225,84 @@ def plan(
         records_per_person=promised.records_per_person,
         cores=Cores(links.coordinator_cores, links.cores),
     )
-    if config.model.task == IMAGE_TEXT:
-        size = worker.data.image_size if worker else None
-        note = image_tokens_note(subject.model or config.model.base_model, size, inputs.setting.tokens, offline=offline)
-        census = replace(census, notes=(*census.notes, note))
-    _print_plan(inputs, census, budget, _gpu_of(step, worker, inputs), format)
+    census = replace(census, notes=(*census.notes, *_image_notes(inputs, model, worker, offline=offline)))
+    _print_plan(inputs, census, _Extras(budget, _gpu_of(step, worker, inputs), timings), format)
+
+
+@dataclass(frozen=True)
+class _Extras:
+    """What a plan also reports if the options ask for it."""
+
+    budget: PrivacyPolicy | None
+    gpu: Gpu | None
+    timings: Timings | None
 
 
 def _planned_config(
-    federation: Path | None,
-    subject: PlannedModel,
-    budget: PrivacyPolicy | None,
-    set_: tuple[str, ...],
-    *,
-    offline: bool,
+    federation: Path | None, subject: PlannedModel, options: InitOptions, set_: tuple[str, ...], *, offline: bool
 ) -> CoordinatorConfig:
     """Return the settings in the file, or else those that `raflora init` would write. Raises ConfigError."""
     if federation is None:
-        return _new_config(subject, budget, set_, offline=offline)
-    if subject != PlannedModel(subject.model):
+        return _new_config(subject, options, set_, offline=offline)
+    if subject != PlannedModel(subject.model) or options != InitOptions():
         raise ConfigError(f"{federation} already sets the options of `raflora init`; leave it out, or use --set")
     return settings_of(CoordinatorConfig, federation, overrides=set_)
 
 
 def _new_config(
-    subject: PlannedModel, budget: PrivacyPolicy | None, overrides: tuple[str, ...], *, offline: bool
+    subject: PlannedModel, options: InitOptions, overrides: tuple[str, ...], *, offline: bool
 ) -> CoordinatorConfig:
     """Return the settings that `raflora init` would write, with the overrides. Raises ConfigError."""
-    if not subject.model:
+    if not (subject.model or options.from_adapter):
         raise ConfigError(_NEEDS_MODEL)
-    source = _source_of(subject.model, offline=offline)
+    source = subject.model and _source_of(subject.model, offline=offline)
     try:
-        read_metadata(source)  # without it, `init` would guess the task and the rank
+        if source:
+            read_metadata(source)  # without it, `init` would guess the task and the rank
     except MetadataUnavailable as error:
         raise ConfigError(f"--model: {error}; {_FROM_FOLDER}") from None
-    updates = UpdateOptions(
-        masked=subject.secure_aggregation or None,
-        epsilon=budget.epsilon if budget else None,
-        passes=subject.passes,
-        recipe=subject.recipe or UpdateOptions.recipe,
-    )
-    settings = proposed_settings(replace(subject, model=source), updates)
-    settings["model"]["base_model"] = subject.model
+    settings = proposed_settings(replace(subject, model=source), options, options.from_adapter, options.finish_in)
+    settings["model"]["base_model"] = subject.model or settings["model"]["base_model"]
+    settings["name"] = options.federation or settings["name"]
     return load_settings(CoordinatorConfig, None, overrides=overrides, given=settings)
+
+
+def _local_model(config: CoordinatorConfig, federation: Path | None) -> str:
+    """Return the base model's folder if `raflora init` has noted one, or else ""."""
+    noted = Path(noted_base(federation) if federation and config.adapter.spec is None else "")
+    return str(noted) if noted.name and noted.name == config.model.base_model and noted.is_dir() else ""
+
+
+def _timings(config: CoordinatorConfig, data: Path, model: str, step: SiteStep, *, offline: bool) -> Timings:
+    """Rehearse a site with these records, the --worker file's model and data settings, and the options."""
+    if find_spec("torch") is None or find_spec("peft") is None:
+        raise Failed('--data needs torch and peft; install them with: pip install "raflora[worker]"')
+    if config.model.task == CUSTOM:
+        raise ConfigError("--data cannot time a custom training script; give its speed with --tokens-per-second")
+    from raflora.cli.planning.rehearsal import rehearse  # noqa: PLC0415 - it imports most of the worker
+
+    file = read_toml(step.worker) if step.worker else {}
+    settings = {f"{name}.{key}": value for name in ("model", "data") for key, value in file.get(name, {}).items()}
+    given = {
+        "data.train": str(data),
+        "data.max_length": step.max_length,
+        "model.path": model or settings.get("model.path") or config.model.base_model,
+        "model.dtype": step.dtype,
+        "model.quantization": step.quantization,
+        "model.gradient_checkpointing": step.gradient_checkpointing,
+        "model.offline": offline or None,
+        "batch_size": step.micro_batch or file.get("batch_size"),
+    }
+    settings |= {key: value for key, value in given.items() if value is not None}
+    overrides = [f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in settings.items()]
+    return asyncio.run(rehearse(config, overrides))
+
+
+def _image_notes(inputs: PlanInputs, model: str, worker: WorkerConfig | None, *, offline: bool) -> tuple[str, ...]:
+    if inputs.config.model.task != IMAGE_TEXT:
+        return ()
+    size = worker.data.image_size if worker else None
+    return (image_tokens_note(model or inputs.config.model.base_model, size, inputs.setting.tokens, offline=offline),)
 
 
 def _source_of(model: str, *, offline: bool) -> str:
@@ -260,9 +313,8 @@ def _source_of(model: str, *, offline: bool) -> str:
     return source
 
 
-def _print_plan(
-    inputs: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy | None, gpu: Gpu | None, format: Format
-) -> None:
+def _print_plan(inputs: PlanInputs, census: ResolvedSites, extras: _Extras, format: Format) -> None:
+    budget = extras.budget
     inputs, on_size = with_sized_training(inputs)
     inputs, on_rounds = with_planned_rounds(inputs)
     answer = plan_federation(inputs)
@@ -294,7 +346,8 @@ def _print_plan(
         says_what_privacy_costs=bool(cost),
         privacy_cost=cost or lacking,
         plans_rounds=bool(on_rounds),
-        gpu=choose_for_gpu(inputs, gpu) if gpu else None,
+        gpu=choose_for_gpu(inputs, extras.gpu) if extras.gpu else None,
+        whole_time=whole_time(inputs, answer, extras.timings) if extras.timings else None,
     )
     if format == "json":
         report = plan_json(answer, assumed) | {"privacy": None if private is None else private_json(private)}

@@ -100,20 +100,25 @@ async def probe(
         )
         validation.check_handshake(handshake)
         policy.check_handshake(settings.policy, handshake)
-        space = _search_space(settings, asked, handshake, measuring)
-        with ProbeScreen() as screen:
-            trainer = TrainerProcess(settings.policy.max_task_seconds, turns=DeviceScheduler(settings))
-            async with trainer.turn("probe", on_wait=screen.waits):
-                answer = await run_measurements(
-                    ProbeContext(settings, handshake, measuring.steps, trainer), space, screen
-                )
-            trainer.turns.give_back()  # joining goes on in this process, and would wait for its own lock
-        found = ProbeReport(settings, space, answer, _save_probe(settings, handshake, space, answer), handshake)
+        found = await measure_machine(settings, asked, handshake, measuring)
     if format == "json":
         print(json.dumps(as_json(found), indent=2))
     else:
         print_screen(screen_of(found))
-    return ExitCode.OK if answer.proposal is not None else ExitCode.FAILED
+    return ExitCode.OK if found.answer.proposal is not None else ExitCode.FAILED
+
+
+async def measure_machine(
+    settings: WorkerConfig, asked: LaunchOptions, handshake: HandshakeResult, measuring: ProbeOptions
+) -> ProbeReport:
+    """Search for the rank that fits, and write probe.json. Raises as `run_measurements` does."""
+    space = _search_space(settings, asked, handshake, measuring)
+    with ProbeScreen() as screen:
+        trainer = TrainerProcess(settings.policy.max_task_seconds, turns=DeviceScheduler(settings))
+        async with trainer.turn("probe", on_wait=screen.waits):
+            answer = await run_measurements(ProbeContext(settings, handshake, measuring.steps, trainer), space, screen)
+        trainer.turns.give_back()  # joining goes on in this process, and would wait for its own lock
+    return ProbeReport(settings, space, answer, _save_probe(settings, handshake, space, answer), handshake)
 
 
 def _check(settings: WorkerConfig, asked: LaunchOptions, measuring: ProbeOptions) -> None:

@@ -20,7 +20,11 @@ from raflora.worker.config import WorkerConfig
 def handshake_from_file(path: Path) -> HandshakeResult:
     """Build the welcome message from the operator's federation.toml. Raises ConfigError if the file is invalid."""
     # Environment overrides are meant for this worker, not for the coordinator's settings.
-    config = settings_of(CoordinatorConfig, path, environ={})
+    return handshake_of(settings_of(CoordinatorConfig, path, environ={}))
+
+
+def handshake_of(config: CoordinatorConfig) -> HandshakeResult:
+    """Build the welcome message of a coordinator with these settings."""
     return handshake_result_of(handshake_response(config, config.model.base_model_digest))
 
 

@@ -13,7 +13,7 @@ from raflora.coordinator.manifest import passes_of, rules_of
 
 _UNKNOWN = (
     "Large sites get more and shorter rounds, and so more traffic. To plan those, give each site's records and "
-    "--tokens-per-second."
+    "--tokens-per-second, or --data."
 )
 _EXTENSION = (
     "The figures are for {passes:g} passes. While held-out records clearly improve, the run makes up to {most:.3g} "
@@ -33,10 +33,11 @@ def with_sized_training(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]
     passes = training.passes or 0.0
     most = 0.0 if rules.finish_in_seconds else most_passes(rules.planning, training, records)
     notes = (_EXTENSION.format(passes=passes, most=most, times=most / passes),) if most > passes else ()
+    inputs = replace(inputs, growth=most / passes) if notes else inputs
     if not training.has_few_records:
         return inputs, notes
     config = config.model_copy(update={"rounds": config.rounds.model_copy(update={"passes": training.passes})})
-    note = f"{sizing_sentence(training, sum(records)).capitalize()}. The times omit that correction."
+    note = f"{sizing_sentence(training, sum(records)).capitalize()}."
     return replace(inputs, config=config, has_few_records=True), (note, *notes)
 
 

@@ -16,6 +16,7 @@ from raflora.cli.planning.cost import FederationPlan, LevelPlan, PlanInputs, Pla
 from raflora.cli.planning.dp_forecast import FEWEST_RECORDS, small_sites
 from raflora.cli.planning.footprint import FLOAT32_BYTES, FRAMEWORK_BYTES
 from raflora.cli.planning.gpu_choice import GpuChoice
+from raflora.cli.planning.whole_time import WholeTime
 from raflora.cli.support.formatting import NOTHING, counted, human_seconds, named, percent, plain, rank_range
 from raflora.cli.support.output import open_table
 from raflora.common.modes import Protection
@@ -42,6 +43,7 @@ class PlanAssumptions:
     privacy_cost: str = ""  # that forecast in words
     plans_rounds: bool = False  # the coordinator will choose their number, from the speeds that it measures
     gpu: GpuChoice | None = None  # None: no GPU's size was given
+    whole_time: WholeTime | None = None  # None: no data was given
 
 
 @dataclass(frozen=True)
@@ -97,6 +99,7 @@ def plan_json(plan: FederationPlan, assumed: PlanAssumptions) -> dict[str, Any]:
             for site in inputs.sites
         ],
         "gpu": assumed.gpu.to_json() if assumed.gpu else None,
+        "whole_time": assumed.whole_time.to_json() if assumed.whole_time else None,
         "levels": [_level_json(level) for level in plan.levels],
         "totals": {
             "rounds": num_rounds_of(assumed.inputs.config),
@@ -200,9 +203,12 @@ def _conclusion(plan: FederationPlan, assumed: PlanAssumptions) -> Iterator[str]
         f"{_span([level.update_bytes for level in levels])}. In {counted(num_rounds, 'round')}, the coordinator "
         f"transfers {_size(plan.traffic.down_total + plan.traffic.up_total)}."
     )
-    if plan.round_seconds:
+    if assumed.whole_time:
+        yield assumed.whole_time.sentence
+        yield "That is for one worker at the present load. Workers that share a machine slow each other down."
+    elif plan.round_seconds:
         yield f"Training takes about {_time(plan.round_seconds * num_rounds)}."
-    if plan.round_seconds and plan.paces:
+    if plan.round_seconds and plan.paces and not assumed.whole_time:
         passes = [f"{pace.passes:.2g} at {pace.name}" for pace in sorted(plan.paces, key=lambda pace: pace.passes)]
         yield f"{plan.paces[0].name} is the slowest site. Passes over the sites' records: {named(passes)}."
         if plan.paces[0].round_seconds > plan.round_seconds:
@@ -370,6 +376,8 @@ def _notes(plan: FederationPlan, assumed: PlanAssumptions) -> list[str]:
     guessed = sum(not site.profile.examples_per_second for site in inputs.sites)
     if plan.round_seconds and guessed:
         notes.append(f"{counted(guessed, 'site')} not probed: assumed to match the slowest site of the same rank.")
+    if not assumed.whole_time:
+        notes.append("--data FILE measures the whole time on this machine, with joining and the work after the rounds.")
     slow = [level.rank for level in plan.levels if not level.training_seconds]
     if slow:
         notes.append(

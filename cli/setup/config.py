@@ -13,10 +13,11 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Annotated, Any, Literal, TypeAlias, Union, get_args, get_origin
 
-from cyclopts import App
+from cyclopts import App, Parameter
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
+from raflora.cli import everyday
 from raflora.common.settings import ENVIRONMENT_PREFIX, Section
 
 _WORDS_OF_TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", Path: "path"}
@@ -28,6 +29,7 @@ OVERRIDES = (
     f"variable `{ENVIRONMENT_PREFIX}SECTION__KEY` (`{ENVIRONMENT_PREFIX}KEY` for top-level keys)."
 )
 SectionLinks: TypeAlias = Mapping[type[Section], str]  # section -> Markdown reference to where its keys are documented
+ShowsAll: TypeAlias = Annotated[bool, Parameter(name="--all", help="Print every setting, not only the everyday ones.")]
 app = App(name="config", help="Print the settings reference of the coordinator or worker.")
 
 
@@ -42,6 +44,24 @@ class _Row:
 def reference(model: type[Section]) -> str:
     """Return one Markdown table per section, followed by a note on how to override a key."""
     return f"{tables(model)}\n{OVERRIDES}\n"
+
+
+def everyday_table(model: type[Section], situations: Mapping[str, str]) -> str:
+    """Return a table of the given settings, by the situation that calls for each. Raises ValueError."""
+    # The key is in the second column because tests/interface.py records a first column as a released name.
+    lines = ["| Situation | Setting | Type |", "|---|---|---|"]
+    lines += [f"| {situation} | `{key}` | {_kind(_field_at(model, key))} |" for key, situation in situations.items()]
+    return "\n".join(lines)
+
+
+def _field_at(model: type[Section], key: str) -> FieldInfo:
+    """Return the field that a dotted key names, also within an optional section. Raises ValueError."""
+    name, _, rest = key.partition(".")
+    if (field := model.model_fields.get(name)) and not rest:
+        return field
+    if field and (section := _section_in(field.annotation)):
+        return _field_at(section, rest)
+    raise ValueError(f"{model.__name__} has no setting {key}; update cli/everyday.py")
 
 
 def tables(model: type[Section], told: SectionLinks = MappingProxyType({})) -> str:
@@ -175,16 +195,23 @@ def _cell(text: str) -> str:
 
 
 @app.command
-def coordinator() -> None:
+def coordinator(*, shows_all: ShowsAll = False) -> None:
     """Print the settings of `raflora coordinator`."""
     from raflora.coordinator.config import CoordinatorConfig  # noqa: PLC0415 - import only the requested role
 
-    print(reference(CoordinatorConfig), end="")
+    _print_settings("coordinator", CoordinatorConfig, everyday.COORDINATOR_SETTINGS, shows_all=shows_all)
 
 
 @app.command
-def worker() -> None:
+def worker(*, shows_all: ShowsAll = False) -> None:
     """Print the settings of `raflora worker`."""
     from raflora.worker.config import WorkerConfig  # noqa: PLC0415 - import only the requested role
 
-    print(reference(WorkerConfig), end="")
+    _print_settings("worker", WorkerConfig, everyday.WORKER_SETTINGS, shows_all=shows_all)
+
+
+def _print_settings(role: str, model: type[Section], situations: Mapping[str, str], *, shows_all: bool) -> None:
+    if shows_all:
+        print(reference(model), end="")
+    else:
+        print(f"{everyday_table(model, situations)}\n\n{OVERRIDES}\nAll settings: raflora config {role} --all")

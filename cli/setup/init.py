@@ -127,7 +127,7 @@ class UpdateOptions:
         bool | None, Parameter(name=("--secure-aggregation", "--masked"), negative="--no-secure-aggregation")
     ] = None
     """Use secure aggregation: the coordinator sees only the sum of the updates. Needs at least three organizations.
-    Default: only if the adapter of --from-adapter was trained with it."""
+    A warm start keeps it if its adapter was trained with it."""
     epsilon: Annotated[float | None, Parameter(validator=Number(gt=0, lte=100))] = None
     """Design the federation for differential privacy, and propose this budget to each site; 8 is a usual choice.
     Implies --secure-aggregation."""
@@ -144,8 +144,16 @@ class UpdateOptions:
     """The learning rate of the first round. A language model's default grows by itself if the records are few."""
 
 
+FromAdapter = Annotated[
+    Path | None, Parameter(help="Warm start from the LoRA adapter in this PEFT folder or worker's state folder.")
+]
+FinishIn = Annotated[
+    str, Parameter(help="Time for all rounds, such as 12h, without the final scoring. Slow sites train less.")
+]
+
+
 def init(
-    folder: Path,
+    folder: Annotated[Path, Parameter(help="A new folder for the federation.")],
     /,
     *,
     name: Annotated[
@@ -156,12 +164,8 @@ def init(
     port: Annotated[UInt16, Parameter(help="Port that the coordinator listens on.")] = 7070,
     if_missing: Annotated[bool, Parameter(help="Create only the parts that do not exist yet.")] = False,
     ask: Annotated[bool, Parameter(help="Prompt for the base model, the task and secure aggregation.")] = False,
-    from_adapter: Annotated[
-        Path | None, Parameter(help="Warm start from the LoRA adapter in this PEFT folder or worker's state folder.")
-    ] = None,
-    finish_in: Annotated[
-        str, Parameter(help="Time for all rounds, such as 12h, without the final scoring. Slow sites train less.")
-    ] = NO_LIMIT,
+    from_adapter: FromAdapter = None,
+    finish_in: FinishIn = NO_LIMIT,
     updates: UpdateOptions = UpdateOptions(),
     subject: ModelOptions = ModelOptions(),
 ) -> None:
@@ -229,13 +233,20 @@ def _notes_on(settings: Mapping[str, Any]) -> Iterator[str]:
         yield _SHARED_RANK.format(fewest=aggregation.get("min_organisations", MIN_ORGANISATIONS))
 
 
-def proposed_settings(subject: ModelOptions, updates: UpdateOptions) -> dict[str, Any]:
+def proposed_settings(
+    subject: ModelOptions, updates: UpdateOptions, from_adapter: Path | None = None, finish_in: str = NO_LIMIT
+) -> dict[str, Any]:
     """Return the settings that `init` would write, without writing anything. Raises ConfigError."""
-    sections = model_sections(subject)
-    if UNKNOWN_HEAD in sections.text:
-        raise ConfigError(f"--model {subject.model}: its head layers are unknown; name them, as in --head classifier")
     place = _place_settings(Path(_DEFAULT_NAME), _DEFAULT_NAME, _LOCAL_NAMES, 0, is_local=True)
-    return tomllib.loads(_settings(place, sections, updates))
+    if from_adapter is None:
+        text = _settings(place, model_sections(subject), updates)
+    else:
+        text, _ = _warm_settings(place, from_adapter, subject, updates)
+    if UNKNOWN_HEAD in text:
+        raise ConfigError(f"--model {subject.model}: its head layers are unknown; name them, as in --head classifier")
+    settings = tomllib.loads(text)
+    settings["rounds"] |= tomllib.loads(_time_limit_line(finish_in, updates))
+    return settings
 
 
 def _place_settings(

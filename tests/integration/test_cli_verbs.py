@@ -182,7 +182,7 @@ def test_a_worker_is_alive_while_the_coordinator_responds_to_it(
 
 
 def test_the_help_lists_every_command_with_a_summary(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--help"]) == 0
+    assert main(["--help", "--all"]) == 0
     text = capsys.readouterr().out
     for verb, sentence in [
         ("status", "Show the status of a federation"),
@@ -200,7 +200,7 @@ def test_version_is_one_word(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_the_settings_of_a_worker_are_markdown(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["config", "worker"]) == 0
+    assert main(["config", "worker", "--all"]) == 0
     assert "| `rank` | integer, >= 0, <= 4096 | `0` |" in capsys.readouterr().out
 
 

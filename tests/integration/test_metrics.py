@@ -129,5 +129,5 @@ def test_a_metrics_address_in_use_fails_the_startup(tmp_path: Path, capsys: pyte
             assert f"metrics.listen: {listen} cannot be bound" in "".join(coordinator.output)
         finally:
             coordinator.close()
-    assert main(["config", "coordinator"]) == 0
+    assert main(["config", "coordinator", "--all"]) == 0
     assert "[metrics]" in capsys.readouterr().out

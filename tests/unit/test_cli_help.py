@@ -5,6 +5,7 @@ import re
 import pytest
 from releases import TODAY
 
+from raflora.cli import everyday
 from raflora.cli.main import app, main
 
 
@@ -22,10 +23,55 @@ def test_every_option_has_a_description(command) -> None:
     assert [name for name in without_help if name.startswith("-")] == []
 
 
-def test_the_help_starts_with_the_seven_commands_that_a_newcomer_needs(capsys) -> None:
-    assert main(["--help"]) == 0
-    listed = re.findall(r"(?m)^│ (\S+)", capsys.readouterr().out)
-    assert listed[:7] == ["demo", "init", "coordinator", "site", "worker", "status", "export"]
+def options_of(command):
+    arguments = command.assemble_argument_collection() if command.default_command else ()
+    return [one.name for one in arguments if one.show and one.name.startswith("-")]
+
+
+def listed_by(line, capsys):
+    assert main(line.split()) == 0
+    return re.findall(r"(?m)^│ (?:\*  | {3})?([\w-]+)", capsys.readouterr().out)
+
+
+@pytest.mark.parametrize("line", ["", "--help", "-h"])
+def test_the_help_lists_a_dozen_commands_in_the_order_of_use(line, capsys) -> None:
+    assert listed_by(line, capsys) == [name.split()[0] for name in everyday.COMMANDS]
+    assert len(everyday.COMMANDS) == 12
+
+
+@pytest.mark.parametrize("line", ["--all", "--help --all"])
+def test_all_commands_are_one_step_away(line, capsys) -> None:
+    assert set(listed_by(line, capsys)) >= {name for name in app if not name.startswith("-")} - {"home"}
+
+
+@pytest.mark.parametrize("name", everyday.COMMANDS)
+def test_a_command_shows_its_everyday_options_and_with_all_the_others(name, capsys) -> None:
+    shown = [word for word in listed_by(f"{name} --help", capsys) if word.startswith("--")]
+    command = dict(commands())[tuple(name.split())]
+    assert set(shown) & set(options_of(command)) == set(everyday.COMMANDS[name])
+    assert set(listed_by(f"{name} --help --all", capsys)) >= set(options_of(command))
+
+
+def test_a_shortened_page_keeps_its_arguments_and_says_where_the_rest_is(capsys) -> None:
+    assert main(["export", "--help"]) == 0
+    page = capsys.readouterr().out
+    assert "*  FOLDER" in page
+    assert page.endswith("raflora export --help --all\n")
+
+
+def test_the_number_of_choices_is_frozen() -> None:
+    """Before raising a number, look for a default that spares users the choice, or for a flag to replace."""
+    flags = sum(len(options_of(command)) for path, command in commands() if path != ("home",))
+    everyday_flags = sum(map(len, everyday.COMMANDS.values()))
+    everyday_settings = len(everyday.COORDINATOR_SETTINGS) + len(everyday.WORKER_SETTINGS)
+    assert (flags, everyday_flags, everyday_settings) == (410, 44, 21)
+
+
+def test_the_settings_are_the_everyday_ones_unless_all_are_asked_for(capsys) -> None:
+    assert main(["config", "worker"]) == 0
+    assert re.findall(r"\| `([\w.]+)` \|", capsys.readouterr().out) == list(everyday.WORKER_SETTINGS)
+    assert main(["config", "worker", "--all"]) == 0
+    assert "| `state_dir` |" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
