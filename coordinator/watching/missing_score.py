@@ -27,13 +27,13 @@ def _remedies(state: State, sites: list[Client]) -> list[str]:
     small = {site.client_id for site in sites if 0 < site.profile.num_eval_examples < MIN_CLASS_RECORDS}
     found = []
     if small:
-        found.append(
-            f"There are fewer than {MIN_CLASS_RECORDS} test records at {named_sites(state, small)}: "
-            "restart the worker there with `--set data.test=NEW_RECORDS`."
-        )
+        remedy = "" if state.has_finished else ": restart the worker there with `--set data.test=NEW_RECORDS`"
+        found.append(f"There are fewer than {MIN_CLASS_RECORDS} test records at {named_sites(state, small)}{remedy}.")
     if rest := {site.client_id for site in sites} - small:
         found.append(
             f"At {named_sites(state, rest)}, the test records are too few or have no answers, or "
             "`policy.may_send_answer_scores` is off."
         )
+    if state.has_finished:  # the scoring is not repeated
+        found.append("A site can score answers by itself with `raflora predict STATE_DIR NEW_RECORDS`.")
     return found

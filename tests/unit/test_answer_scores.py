@@ -210,21 +210,17 @@ def with_test_records(state, **counts):
     return state
 
 
-@pytest.mark.parametrize(("num_rounds", "verb"), [(5, "will have"), (2, "have")])
-def test_the_status_says_why_a_secure_sum_of_answer_scores_cannot_come(num_rounds, verb):
+@pytest.mark.parametrize(
+    ("num_rounds", "verb", "remedy"), [(5, "will have", "`--set data.test="), (2, "have", "`raflora predict ")]
+)
+def test_the_status_says_why_a_secure_sum_of_answer_scores_cannot_come(num_rounds, verb, remedy):
     state = with_test_records(trained("ada", "bob", num_rounds=num_rounds), cem=1)
     state = scored(state, ada=totals(LABELS, LABELS), bob=totals(LABELS, LABELS)) if state.is_scoring else state
     assert "no score" not in " ".join(quality(state).details)
     rules = replace(state.known_rules, masks_updates=True, sums_reports=True, min_organisations=3)
-    assert (
-        quality(replace(state, rules=rules, scorings=()))
-        .details[-1]
-        .endswith(
-            f"The generated answers {verb} no score: a secure sum needs 3 organizations, and only 2 can score "
-            "them. There are fewer than 3 test records at cem: restart the worker there with "
-            "`--set data.test=NEW_RECORDS`."
-        )
-    )
+    told = quality(replace(state, rules=rules, scorings=())).details[-1]
+    assert f"answers {verb} no score: a secure sum needs 3 organizations, and only 2 can score them." in told
+    assert remedy in told.partition("There are fewer than 3 test records at cem")[2]
 
 
 def test_a_status_with_too_few_test_records_also_says_that_no_site_scores_answers():

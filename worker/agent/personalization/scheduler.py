@@ -6,6 +6,7 @@ its errors are only logged.
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from pathlib import Path
 from typing import Any
 
 import structlog
@@ -23,7 +24,7 @@ from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.data_digest import DataDigests, digests_of, opt_out_stamp
 from raflora.worker.agent.personalization.export import HOME
 from raflora.worker.agent.personalization.gain import BASE, Gain, retention_warning, table_lines
-from raflora.worker.agent.personalization.messages import ASK_LATER, CUSTOM_SCRIPT_HINT
+from raflora.worker.agent.personalization.messages import ASK_LATER, CUSTOM_SCRIPT_HINT, with_state_dir
 from raflora.worker.agent.personalization.pipeline import personalize_adapter
 from raflora.worker.agent.personalization.selection import FEW_RECORDS, MIN_CLEAR_VALUES
 from raflora.worker.agent.privacy.disclosure import reported_metrics
@@ -137,7 +138,7 @@ class PersonalizationScheduler:
                 log.info(line)
             for line in retention_warning(gain):
                 log.warning(line)
-            log.info(gain.sentence, kept=gain.kept.value, folder=str(self._worker.config.state_dir / HOME))
+            _log_gain(gain, self._worker.config.state_dir)
             self.final_gain = gain
             await self._report_gain(gain)
         except RafloraError as error:
@@ -200,7 +201,7 @@ class PersonalizationScheduler:
 
     async def _serve_request(self, context: PersonalizationContext) -> None:
         gain = await personalize_adapter(context, context.start)
-        log.info(gain.sentence, kept=gain.kept.value, folder=str(self._worker.config.state_dir / HOME))
+        _log_gain(gain, self._worker.config.state_dir)
         history.answer(self._worker.config.state_dir)
 
     async def _while_free(
@@ -235,3 +236,7 @@ class PersonalizationScheduler:
 
     def _has_new_opt_outs(self) -> bool:
         return opt_out_stamp(self._worker.config.data) != self._opt_outs
+
+
+def _log_gain(gain: Gain, state_dir: Path) -> None:
+    log.info(with_state_dir(gain.sentence, state_dir), kept=gain.kept.value, folder=str(state_dir / HOME))
