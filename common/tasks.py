@@ -85,6 +85,11 @@ class TaskSpec:
         return self.auto_class in (_LANGUAGE_MODEL, _VISION_LANGUAGE_MODEL)
 
     @property
+    def writes_text(self) -> bool:
+        """Whether the model writes text, and so can repeat its records."""
+        return self.target in (Target.TEXT, Target.PREFERENCE)
+
+    @property
     def writes_answers(self) -> bool:
         """Whether the model is a language model that learns given answers."""
         return self.is_language_model and self.target is Target.TEXT

@@ -16,12 +16,13 @@ class Measured:
     """What the model does with one record."""
 
     where: str  # the file and the row
-    person: int  # shared by the records of one person
+    person: int  # shared by the records of one person, and by the copies of a text
     confidence: float  # the log-odds of the right answer, or the negative loss
     base_confidence: float  # the same without the LoRA layers
     is_verbatim: bool = False
     is_base_verbatim: bool = False
     rare_passage: str = ""  # as in Verbatim.rare
+    has_person: bool = True  # False: a text in which no person was found
 
 
 @dataclass(frozen=True)
@@ -32,6 +33,7 @@ class Measurements:
     test: tuple[Measured, ...]
     has_persons: bool
     has_texts: bool  # whether verbatim passages were looked for
+    num_missing: int = 0  # as in Recitation
 
     def counts(self, *, by_person: bool = True) -> dict[str, Numbers]:
         """Return each attack's counts by score. A person has the mean score of their records."""

@@ -195,6 +195,25 @@ class Compare:
 
 
 @dataclass(frozen=True)
+class Detectors:
+    """What searches a site's records besides the patterns, as in `raflora deidentify`."""
+
+    classifiers: Sequence[str] = ()  # folders or Hub IDs
+    listed: Sequence[str] = ()  # the files with known identifiers
+    kept: Sequence[str] = ()  # the files with values that are none
+
+
+@dataclass(frozen=True)
+class AskIdentifiers:
+    """Request: write which of the site's identifiers an adapter gives away. The answer is Collected."""
+
+    given: Evaluate  # location of the adapter
+    result_path: str
+    seconds: float | None = None  # the time limit
+    detectors: Detectors = Detectors()
+
+
+@dataclass(frozen=True)
 class ScoreAnswers:
     """Request: score generated answers before and after training. The answer is Evaluated."""
 
@@ -381,7 +400,19 @@ class Failed:
 
 
 Request: TypeAlias = (
-    Load | Train | Evaluate | Collect | Sketch | Compare | ScoreAnswers | CheckRetention | DryRun | Preview | Stop | End
+    Load
+    | Train
+    | Evaluate
+    | Collect
+    | Sketch
+    | Compare
+    | AskIdentifiers
+    | ScoreAnswers
+    | CheckRetention
+    | DryRun
+    | Preview
+    | Stop
+    | End
 )
 Answer: TypeAlias = Loaded | ProgressMade | Trained | Evaluated | Collected | DryRunDone | Previewed | Failed
 
@@ -449,6 +480,9 @@ def _request(kind: object, content: dict[str, Any]) -> Request:  # noqa: C901, P
             return Sketch(given=_evaluate(content.pop("given")), plan=plan, time_limit=_time_limit(content), **content)
         case "Compare":
             return Compare({title: _evaluate(each) for title, each in content.pop("adapters").items()}, **content)
+        case "AskIdentifiers":
+            detectors = Detectors(**{name: tuple(values) for name, values in content.pop("detectors").items()})
+            return AskIdentifiers(given=_evaluate(content.pop("given")), detectors=detectors, **content)
         case "ScoreAnswers":
             return ScoreAnswers(given=_evaluate(content.pop("given")), **content)
         case "CheckRetention":

@@ -3,7 +3,7 @@
 import json
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any
@@ -13,18 +13,27 @@ from rich.progress import Progress
 from rich.text import Text
 
 from raflora.cli.admin.authority import hint
+from raflora.cli.joining.deidentify import DEFAULT_CLASSIFIER, NO_CLASSIFIER
 from raflora.cli.results import privacy_section as words
 from raflora.cli.results.evaluate import is_merged
 from raflora.cli.results.origin import privacy_section, read_origin, record_from
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import ExitCode, Failed
 from raflora.cli.support.formatting import plain
-from raflora.cli.support.output import Format, open_table, print_screen, stderr_console
+from raflora.cli.support.output import Format, open_table, print_screen, stderr_console, stdout_console
 from raflora.cli.support.roles import existing_folder, site_settings_of
 from raflora.cli.support.site_model import adapter_in, settings_behind
 from raflora.common.errors import ConfigError
 from raflora.common.lora.target_range import in_standard_units
-from raflora.common.reports.leakage import MIN_TEST_UNITS, UNTRAINED_RECORDS, Findings, Verdict, attack_of, findings_of
+from raflora.common.reports.leakage import (
+    MIN_SITE_UNITS,
+    MIN_TEST_UNITS,
+    UNTRAINED_RECORDS,
+    Attack,
+    Findings,
+    Verdict,
+    attack_of,
+)
 from raflora.common.system.digests import digest_of_file
 from raflora.common.system.durable import write_durably
 from raflora.common.telemetry.logs import set_up_logs
@@ -32,24 +41,25 @@ from raflora.common.text.disclosure import SHARED_NOISE
 from raflora.common.transport.connection import reach
 from raflora.v1 import admin_pb2, admin_pb2_grpc
 from raflora.worker import egress
-from raflora.worker.agent.local_audit import Export, measure_at_site
+from raflora.worker.agent.local_audit import Audit, Export, Order, measure_at_site
 from raflora.worker.agent.personalization.export import GLOBAL_COPY
 from raflora.worker.agent.personalization.history import TrainingHistory, read_history, with_opt_outs_of
 from raflora.worker.agent.personalization.site_model import changes_since, site_model
 from raflora.worker.agent.positions import read_positions
 from raflora.worker.agent.privacy.ledger import unit_to_report
 from raflora.worker.agent.privacy.report import PrivacyReport, report_on
-from raflora.worker.agent.privacy.units import PrivacyUnit, too_few_to_audit, unit_in
+from raflora.worker.agent.privacy.units import PrivacyUnit, unit_in
 from raflora.worker.agent.result_cache import blob_of
-from raflora.worker.agent.stored_texts import EXPOSED_FILE
+from raflora.worker.agent.stored_texts import EXPOSED_FILE, RECITED_FILE
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.agent.transport.downloads import SLICES, file_of
 from raflora.worker.config import WorkerConfig
 from raflora.worker.layer_names import renamed, text_only_name
 from raflora.worker.leakage_scores import Measurements, score_of
 from raflora.worker.peft_format import WEIGHTS_FILE, read_peft_folder
+from raflora.worker.recitation import Recitation, counted, missing_records
 from raflora.worker.split_rule import OWN_MODEL
-from raflora.worker.trainer_protocol import Loaded
+from raflora.worker.trainer_protocol import Detectors
 
 _NO_SITE = "no site sent histograms, which needs policy.may_send_leakage and no privacy budget; see `raflora clients`"
 _DATA_CHANGED = (
@@ -58,9 +68,32 @@ _DATA_CHANGED = (
     "were trained on. Restore the original data and settings, and run this command again."
 )
 _MORE_TEST_RECORDS = (
-    "For more, set data.test to a file of new records and pass --config; raise data.holdout before the next federation."
+    "For more test records, set data.test to a file of new ones and pass --config, or raise data.holdout before the "
+    "next federation."
 )
+_MORE_NAMES = f"To search for more names, add --classifier {DEFAULT_CLASSIFIER} or --list FILE."
+_NO_PERSON = "No person was found in the training records, so none of them is listed as exposed."
 _MAX_EXPOSED = 20  # beside those with a rare passage
+
+
+@Parameter(name="*")
+@dataclass(frozen=True)
+class SearchOptions:
+    """What finds the identifiers, besides the patterns and the originals of `raflora deidentify`."""
+
+    classifier: tuple[str, ...] = ()
+    """A token classifier that also finds rare names, such as openai/privacy-filter. It runs on the CPU. Repeatable."""
+    list_: Annotated[tuple[Path, ...], Parameter(name="--list")] = ()
+    """A text file or a table with identifiers to ask for, such as your patients. Repeatable."""
+    keep: tuple[Path, ...] = ()
+    """A text file or a table with values that the adapter may know, such as your own phone number. Repeatable."""
+
+    def detectors(self) -> Detectors:
+        """Return the options for the trainer. Raises ConfigError if a list is missing."""
+        if missing := next((path for path in (*self.list_, *self.keep) if not path.is_file()), None):
+            raise ConfigError(f"{missing}: there is no such file; --list and --keep take one with a value per line")
+        listed, kept = (tuple(str(path.absolute()) for path in paths) for paths in (self.list_, self.keep))
+        return Detectors(tuple(name for name in self.classifier if name != NO_CLASSIFIER), listed, kept)
 
 
 async def audit(
@@ -71,6 +104,7 @@ async def audit(
     adapter: Annotated[
         Path | None, Parameter(help="An export to test. Default: the site's model, if it has one.")
     ] = None,
+    options: SearchOptions = SearchOptions(),
     all_sites: Annotated[bool, Parameter(help="As the operator, request the test from all sites, or show it.")] = False,
     again: Annotated[bool, Parameter(help="With --all-sites, repeat a test that has a result.")] = False,
     format: Format = "table",
@@ -78,11 +112,12 @@ async def audit(
 ) -> int:
     """Test whether an adapter reveals its training records.
 
-    Runs membership inference on this site's training and test splits, and for a model that writes text also looks for
-    passages that it continues verbatim. Nothing leaves the site, and the report names no record. The exit code is 0
-    only if no leakage was found, with --all-sites at every site.
+    Asks a model that writes text for the identifiers in this site's records, and looks for passages that it repeats.
+    Runs membership inference on the training and test splits. Nothing leaves the site, and the report names no record.
+    The exit code is 0 only if no leakage was found, with --all-sites at every site.
     """
-    if (state is not None) + (config is not None) + all_sites != 1 or (adapter and all_sites) or again > all_sites:
+    is_at_site = adapter is not None or options != SearchOptions()
+    if (state is not None) + (config is not None) + all_sites != 1 or (is_at_site and all_sites) or again > all_sites:
         raise ConfigError("raflora audit: pass a worker's state folder or --config, with any --adapter, or --all-sites")
     if all_sites:
         return await _at_all_sites(connection, format, again=again)
@@ -97,28 +132,68 @@ async def audit(
     data = (asked or made_with or past.settings).data
     data = data if data.opt_out else with_opt_outs_of(data, past.settings.data)
     settings = past.settings.model_copy(update={"state_dir": folder, "data": data})
-    if (measured := await _measure(settings, past, given)) is None:
+    found = await _measure(settings, past, Order(what, given, options.detectors()))
+    if found.measured is None and found.recitation is None:
         return _without_verdict(_DATA_CHANGED, format)
-    unit = unit_in(settings)
-    found = findings_of(measured.counts(), measured.verbatim)
-    write_durably(folder / EXPOSED_FILE, json.dumps(_most_exposed(measured, found), indent=1).encode(), mode=0o600)
-    by_record = {name: attack_of(own, measured.independent) for name, own in measured.counts(by_person=False).items()}
-    attacks = {"record": by_record} | ({unit.kind: dict(found.attacks)} if measured.has_persons else {})
-    tested = f"Tested on {datetime.now(UTC).date()}: {what}, of federation {past.federation.load.federation}."
+    is_site_model = adapter is not None and read_origin(adapter).is_site_model
     notes = [
-        tested,
-        *_caveats(settings, past, measured, is_site_model=adapter is not None and read_origin(adapter).is_site_model),
-        *(() if given and given.round == OWN_MODEL else _untrained_records(settings, past, given)),
-        f"The most exposed records stay at this site: {folder / EXPOSED_FILE}",
+        *_caveats(settings, past, found, is_site_model=is_site_model),
+        *(() if is_site_model else _untrained_records(settings, past, given)),
+        f"Tested on {datetime.now(UTC).date()}: {what}, of federation {past.federation.load.federation}.",
     ]
-    rows = (words.attack_row(f"{name}, per {kind}", one) for kind, own in attacks.items() for name, one in own.items())
-    by_unit = {kind: {name: asdict(one) for name, one in own.items()} for kind, own in attacks.items()}
-    if found.verdict is Verdict.TOO_SMALL:
-        notes.append("Sites without a privacy budget can also be tested together (`raflora audit --all-sites`).")
-    sentences = [*words.findings_sentences(found, f"{unit.kind}s"), *notes]
-    return _report(
-        found, "", [(words.ATTACK_COLUMNS, *rows)], sentences, {"by_unit": by_unit} if format == "json" else {}
-    )
+    return _report_at_site(found, settings, notes, format)
+
+
+def _report_at_site(audit: Audit, settings: WorkerConfig, caveats: Sequence[str], format: Format) -> int:
+    """Store the most exposed records, print the report, and return the exit code."""
+    measured = audit.measured
+    unit = unit_in(settings)
+    found = audit.findings
+    step = words.next_step(found.verdict, audit.num_units, has_budget=settings.policy.privacy is not None)
+    lines = [f"{found.verdict.capitalize()}. {step}"]
+    if audit.recitation:
+        lines = [
+            audit.recitation.line,
+            f"Verdict: {found.verdict}. {step}",
+            *_on_identifiers(audit.recitation, settings),
+        ]
+    elif audit.num_missing:
+        lines = [f"{found.verdict.capitalize()}. {missing_records(audit.num_missing)} {step}"]
+    attacks: dict[str, dict[str, Attack]] = {}
+    exposed = settings.state_dir / EXPOSED_FILE
+    if measured is None:
+        exposed.unlink(missing_ok=True)
+        lines.append(f"Membership inference and passages were not tested: {audit.why_unmeasured}")
+    else:
+        by_record = measured.counts(by_person=False).items()
+        attacks = {"record": {name: attack_of(own, measured.independent) for name, own in by_record}}
+        attacks |= {unit.kind: dict(found.attacks)} if measured.has_persons else {}
+        write_durably(exposed, json.dumps(_most_exposed(measured, found), indent=1).encode(), mode=0o600)
+        lines += words.result_sentences(found, f"{unit.kind}s")
+        has_person = any(one.has_person for one in measured.train)
+        lines.append(f"The most exposed records stay at this site: {exposed}" if has_person else _NO_PERSON)
+    rows = [words.attack_row(f"{name}, per {kind}", one) for kind, own in attacks.items() for name, one in own.items()]
+    more = {
+        "by_unit": {kind: {name: asdict(one) for name, one in own.items()} for kind, own in attacks.items()},
+        "identifiers": audit.recitation.counts() if audit.recitation else None,
+        "num_missing": audit.num_missing,
+    }
+    notes = [*lines, *caveats, words.NO_PROOF]
+    tables = [(words.ATTACK_COLUMNS, *rows)] if rows else []
+    return _report(found, notes, tables, more if format == "json" else {})
+
+
+def _on_identifiers(found: Recitation, settings: WorkerConfig) -> Iterator[str]:
+    if found.recited:
+        yield f"Read which, with the questions and the answers, in {settings.state_dir / RECITED_FILE}"
+        yield "That file must stay at this site. If a value is public, such as your own phone number, add --keep FILE."
+    if found.num_in_prompts or found.num_known_to_base:
+        yield (
+            f"Not counted: {counted(found.num_in_prompts, 'identifier')} that the prompts already hold, and "
+            f"{found.num_known_to_base:,} that the base model also writes."
+        )
+    if not found.has_classifier:
+        yield _MORE_NAMES
 
 
 def _model_in(state_dir: Path) -> Path | None:
@@ -137,19 +212,14 @@ def _slice_title(state_dir: Path, name: str) -> str:
     return f"the latest slice, {digest_of_file(path) if path.exists() else name}"
 
 
-async def _measure(settings: WorkerConfig, past: TrainingHistory, given: Export | None) -> Measurements | None:
-    def warn_if_too_few(loaded: Loaded) -> None:
-        if (num_tested := loaded.num_groups[1]) < MIN_TEST_UNITS:
-            hint(f"{too_few_to_audit(num_tested, unit_in(settings))}; it can still find leakage. {_MORE_TEST_RECORDS}")
-
+async def _measure(settings: WorkerConfig, past: TrainingHistory, order: Order) -> Audit:
     try:
         with Progress(console=stderr_console(), transient=True) as progress:
             bar = progress.add_task("testing for leakage", total=None)
             return await measure_at_site(
                 settings,
                 past,
-                given,
-                warn_if_too_few,
+                order,
                 lambda made: progress.update(bar, completed=made.step, total=made.total_steps),
             )
     except (TaskFailed, TrainerDied) as error:
@@ -178,7 +248,11 @@ async def _at_all_sites(connection: Connection, format: Format, *, again: bool) 
     notes = [*words.findings_sentences(found), *filter(None, [answer.explanation, plain(answer.warning)])]
     more = {"round": answer.round, "sites": [asdict(site) for site in section.sites]} if format == "json" else {}
     scope = f" in round {answer.round}, {words.coverage(section.sites)}"
-    code = _report(found, scope, [attacks, (words.SITE_COLUMNS, *words.site_rows(section.sites))], notes, more)
+    if not more:
+        notes[0] = f"{found.verdict.capitalize()}{scope}. {notes[0]}" + f" {words.NO_IDENTIFIERS}" * bool(
+            found.verbatim
+        )
+    code = _report(found, notes, [attacks, (words.SITE_COLUMNS, *words.site_rows(section.sites))], more)
     return code if all(site.is_tested or not site.holds_data for site in section.sites) else ExitCode.FAILED
 
 
@@ -203,7 +277,8 @@ def _export_in(folder: Path, past: TrainingHistory) -> tuple[Export, str]:
 
 def _most_exposed(measured: Measurements, found: Findings) -> list[dict[str, Any]]:
     attack = min(found.attacks, key=lambda name: found.attacks[name].p_value)
-    ranked = sorted(measured.train, key=lambda one: (not one.rare_passage, -score_of([one], attack)))
+    personal = (one for one in measured.train if one.has_person)
+    ranked = sorted(personal, key=lambda one: (not one.rare_passage, -score_of([one], attack)))
     return [
         {"record": one.where, "score": score_of([one], attack), "verbatim": one.rare_passage or None}
         for place, one in enumerate(ranked)
@@ -211,20 +286,23 @@ def _most_exposed(measured: Measurements, found: Findings) -> list[dict[str, Any
     ]
 
 
-def _caveats(
-    settings: WorkerConfig, past: TrainingHistory, measured: Measurements, *, is_site_model: bool
-) -> Iterator[str]:
+def _caveats(settings: WorkerConfig, past: TrainingHistory, audit: Audit, *, is_site_model: bool) -> Iterator[str]:
     data = settings.data
-    if len({one.person for one in measured.test}) < MIN_TEST_UNITS:
+    is_warm = past.federation.is_warm
+    if audit.findings.num_test < MIN_TEST_UNITS and audit.num_units >= MIN_SITE_UNITS:
         yield _MORE_TEST_RECORDS
-    if not measured.has_persons:
+    if audit.findings.verdict is Verdict.TOO_SMALL and not settings.policy.privacy:
+        yield "The operator can test all sites' records together (`raflora audit --all-sites`)."
+    if audit.measured and not audit.measured.has_persons:
         yield "There is no result per person, because neither data.group_column nor data.group_by is set."
     if budget := settings.policy.privacy:
         report = report_on(settings.state_dir, budget, unit=unit_to_report(settings))
-        yield _what_the_budget_covers(report, is_site_model=is_site_model)
+        yield _what_the_budget_covers(report, is_site_model=is_site_model, is_warm=is_warm)
+    if is_warm:
+        yield "The initial adapter's own training data was tested only as far as it is in this site's records."
     if data.opt_out:
         yield "Persons who opted out are not tested, although earlier rounds may have trained on them."
-    if data.test:
+    if data.test and audit.measured:
         yield "If data.test is from another source or period than data.train, the difference counts as leakage."
     if past.federation.load.order.task == "dpo":
         yield "Verbatim passages are not looked for under DPO, which trains on preferences and not on texts."
@@ -246,37 +324,36 @@ def _untrained_records(settings: WorkerConfig, past: TrainingHistory, given: Exp
         yield f"This site's rounds covered {covered} parts of an epoch. {UNTRAINED_RECORDS}"
 
 
-def _what_the_budget_covers(report: PrivacyReport, *, is_site_model: bool) -> str:
+def _what_the_budget_covers(report: PrivacyReport, *, is_site_model: bool, is_warm: bool) -> str:
     epsilon = max(report.budget, math.ceil(100 * report.spent - 1e-6) / 100)  # the site may have lowered its budget
     budget = f"This site's privacy budget, epsilon {epsilon:g} per {PrivacyUnit(report.unit, report.group_by)}"
     if is_site_model:
         return f"{budget}, does not cover this adapter, which is a site's own model and was trained without noise."
     if report.left.has_exact_training_values:
         return f"{budget}, bounds no attack, because the site has also sent updates or statistics without noise."
+    if is_warm:
+        condition = f", if {SHARED_NOISE}" * report.shares_noise
+        return f"{budget}, covers only this federation's rounds{condition}, and not what its warm start had learned."
     if report.shares_noise:
         return f"{budget}, bounds every attack if {SHARED_NOISE}."
     return f"{budget}, bounds every attack whatever this test finds."
 
 
 def _report(
-    found: Findings,
-    scope: str,
-    tables: Iterable[Sequence[Sequence[str]]],
-    notes: Sequence[str],
-    as_json: dict[str, Any],
+    found: Findings, notes: Sequence[str], tables: Iterable[Sequence[Sequence[str]]], as_json: dict[str, Any]
 ) -> int:
     """Print the report, as JSON if there are further keys for that, and return the exit code."""
     if as_json:
         print(json.dumps({**asdict(found), **as_json, "notes": notes}, indent=2, allow_nan=False))
     else:
-        print_screen(Text(f"{found.verdict.capitalize()}{scope}. {notes[0]}\n", style="bold"))
+        stdout_console().print(Text(f"{plain(notes[0])}\n", style="bold"), soft_wrap=True)  # one line, also in a file
+        print("\n".join(map(plain, notes[1:])))
         for columns, *rows in tables:
             table = open_table()
             for name in columns:
                 table.add_column(name)
             for row in rows:
                 table.add_row(*(Text(plain(cell)) for cell in row))
-            print_screen(table)
             print()
-        print("\n".join(map(plain, notes[1:])))
+            print_screen(table)
     return ExitCode.OK if found.verdict is Verdict.PASSED else ExitCode.FAILED

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from raflora.worker.deidentification.run import Job
 
 DEFAULT_CLASSIFIER = "openai/privacy-filter"
-_NONE = "none"
+NO_CLASSIFIER = "none"
 
 
 @Parameter(name="*")
@@ -76,9 +76,9 @@ def deidentify(
     """
     set_up_logs("text", "warning")
     progress_log.setLevel("INFO")
-    names = [name for name in dict.fromkeys(options.classifier) if name != _NONE]
-    if names and _NONE in options.classifier:
-        raise ConfigError(f"--classifier {_NONE} cannot be combined with another classifier")
+    names = [name for name in dict.fromkeys(options.classifier) if name != NO_CLASSIFIER]
+    if names and NO_CLASSIFIER in options.classifier:
+        raise ConfigError(f"--classifier {NO_CLASSIFIER} cannot be combined with another classifier")
     if other := next((each for each in set_ if not each.strip().startswith("data.")), None):
         raise ConfigError(f"--set {other}: only the settings of [data] apply, such as data.group_column=mrn")
     given = [
@@ -133,7 +133,7 @@ def _classifier(name: str, model: ModelConfig) -> Classifier:
     except ModelError as error:
         raise ConfigError(
             f"--classifier {error}\nPass a copy of its folder with --classifier FOLDER, or search with patterns and "
-            f"lists alone with --classifier {_NONE}."
+            f"lists alone with --classifier {NO_CLASSIFIER}."
         ) from None
     return TokenClassifier(name, folder, device)
 

@@ -2,7 +2,7 @@
 
 import shlex
 
-from raflora.common.tasks import Input, Target
+from raflora.common.tasks import Input
 from raflora.worker.data.columns.checks import Table
 from raflora.worker.data.source import Source
 from raflora.worker.deidentification.survey import survey_of
@@ -11,7 +11,7 @@ from raflora.worker.readers.seal import is_sealed
 
 def identifier_lines(table: Table, source: Source) -> list[str]:
     """Count what the patterns find in the trained columns, if the model writes text."""
-    if table.spec.target not in (Target.TEXT, Target.PREFERENCE):
+    if not table.spec.writes_text:
         return []
     if source.files and all(map(is_sealed, source.files)):
         return ["`raflora deidentify` wrote these records, and they are unchanged"]

@@ -23,7 +23,7 @@ from raflora.common.recipe.round_plan import MAX_ROUNDS
 from raflora.common.reports.counts import CountsStatus, class_names, explain_status
 from raflora.common.reports.data_findings import site_findings
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
-from raflora.common.reports.leakage import MIN_TEST_UNITS
+from raflora.common.reports.leakage import MIN_SITE_UNITS, MIN_TEST_UNITS
 from raflora.common.reports.preprocessing import CHAT, TEMPLATE
 from raflora.common.reports.quantities import (
     ANSWER_SUMS,
@@ -76,6 +76,7 @@ from raflora.worker.trainer_protocol import Preview, Previewed
 NOT_COUNTED = "not counted"
 _MAX_LISTED = 30  # classes
 _ERASE_LINE = "\x1b[2K"
+_SMALL_SITE = 1000  # records
 _USED_UP = 0.97  # of a budget
 _DESPITE_THE_SUM = {
     DATA_SUMMARY: ", except for the test records' digest",
@@ -158,7 +159,8 @@ async def data_lines(
     lines = [*_counts(found.summary, class_names(task, handshake.model.labels), task)]
     if found.opt_outs:
         lines.append(found.opt_outs if found.opt_outs.endswith(": 0") else f"! {found.opt_outs}")
-    lines += _test_split_lines(config, handshake, found.num_test_groups)
+    lines += _test_split_lines(config, handshake, found.num_test_groups, found.summary.num_records)
+    lines += _small_site_lines(config, handshake, found.summary.num_records)
     lines += [f"! {note}" for note in found.notes]
     lines += [f"! {line}" for line in sketch_refusal(config, handshake, found.per_rank, config.rank)]
     if found.example:
@@ -166,15 +168,26 @@ async def data_lines(
     return printable([*lines, *_system_message_lines(config, found)])
 
 
-def _test_split_lines(config: WorkerConfig, handshake: HandshakeResult, num_tested: int) -> Iterator[str]:
+def _test_split_lines(
+    config: WorkerConfig, handshake: HandshakeResult, num_tested: int, num_trained: int
+) -> Iterator[str]:
     """Say in one line what the test split is too small for."""
     if num_tested >= MIN_TEST_UNITS or config.evaluator:
         return
-    reasons = [too_few_to_audit(num_tested, unit_in(config))]
+    can_spare = num_trained + num_tested >= MIN_SITE_UNITS
+    reasons = [too_few_to_audit(num_tested, unit_in(config))] if can_spare else []
     few = too_few_to_compare(has_local_pass=handshake.has_recipe_5 and task_spec(handshake.model.task).writes_answers)
     if num_tested <= few and not config.data.has_groups:
         reasons.append(f"a comparison with training alone needs more than {few} test records")
-    yield f"! {'; '.join(reasons)}; raise data.holdout now, or set data.test"
+    if reasons:
+        yield f"! {'; '.join(reasons)}; raise data.holdout now, or set data.test"
+
+
+def _small_site_lines(config: WorkerConfig, handshake: HandshakeResult, num_records: int) -> Iterator[str]:
+    """Warn of balanced weights, which are recipe 5's default. A site does not know the other sites' sizes."""
+    is_exposed = handshake.has_recipe_5 and config.policy.privacy is None and not config.evaluator
+    if is_exposed and num_records < _SMALL_SITE:
+        yield f"! {disclosure.SMALL_SITE}"
 
 
 def _system_message_lines(config: WorkerConfig, found: Previewed) -> Iterator[str]:
@@ -294,6 +307,8 @@ def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
         yield from _listed_words(config, handshake)
         return
     yield from printable(_budget_lines(config, budget))
+    if handshake.initial_adapter_digest:
+        yield "! the budget does not cover what the initial adapter of the warm start has already learned"
     usual = f"at most {DEFAULT_DELTA:g}" if is_private or has_noised_counts(config) else "a tenth of 1 / records"
     delta = format(budget.delta, "g") if budget.delta else usual
     yield Line(f"delta, the probability that the guarantee fails, is {delta}")

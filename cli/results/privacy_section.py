@@ -11,17 +11,23 @@ from raflora.common.text.disclosure import warn_of_repeating
 
 SITE_COLUMNS = ("Site", "Its data in this adapter", "Claimed privacy budget", "Leakage test")
 ATTACK_COLUMNS = ("Attack", "AUC (95 % interval)", "Found at 1 % false positives")
-NO_PROOF = "A pass is evidence, not proof: a stronger attack may succeed, and only a privacy budget bounds all attacks."
+NO_PROOF = "These tests give evidence, not proof: other questions or a stronger attack may reveal more."
 _UNKNOWN = "not recorded"
+NO_IDENTIFIERS = "This test asks for no identifiers; each site does that with `raflora audit`."
 _NEXT_STEPS = {
-    Verdict.LEAKS: "The model reveals who was in the training data. Test an earlier round (`raflora export --round`), "
-    "or train under a privacy budget (`raflora init --epsilon 8`).",
-    Verdict.REVIEW: "The model continues rare passages of training texts verbatim more than of test texts. Read them "
-    "at the site. If one is personal, remove it from the data and train again, or train under a privacy budget.",
-    Verdict.TOO_SMALL: f"A pass needs {leakage.MIN_TEST_UNITS} or more in the test split, and intervals that end below "
-    f"an AUC of {leakage.MAX_PASSING_AUC}. Hold out more in the next training.",
+    Verdict.RECITES: "Anyone who has the adapter can get them. Replace them (`raflora deidentify`) and train in a new "
+    "federation, since changing the data does not change this adapter.",
+    Verdict.LEAKS: "Somebody who has a record can tell whether it was trained on. If that must stay secret, test an "
+    "earlier round (`raflora export --round`).",
+    Verdict.REVIEW: "The model repeats text that may be personal. Read it at the site. If it is, replace or remove it, "
+    "and train in a new federation.",
+    Verdict.INCOMPLETE: "Restore the data of the training, and run the test again.",
+    Verdict.TOO_SMALL: f"Ruling out membership inference takes {leakage.MIN_TEST_UNITS} or more in the test split, and "
+    f"intervals that end below an AUC of {leakage.MAX_PASSING_AUC}. Hold out more in the next training.",
     Verdict.PASSED: "Keep this report with the export, and test again after any further training.",
 }
+_TOO_SMALL_SITE = "With so few records, membership inference cannot be ruled out. Assume that it is possible."
+_BUDGET = " A privacy budget (`raflora init --epsilon 8`) also bounds this, at a cost in quality."
 
 
 def privacy_facts(origin: Origin) -> dict[str, str]:
@@ -30,6 +36,7 @@ def privacy_facts(origin: Origin) -> dict[str, str]:
     section = origin.privacy
     warm_start = f"from the adapter {origin.initial_adapter_digest}, whose training data this record does not cover"
     num_sites, num_budgets = (protection.num_sites, protection.num_private_sites) if protection else (1, 0)
+    num_budgets = 0 if origin.initial_adapter_digest else num_budgets  # no budget covers what a warm start knew
     repeating = warn_of_repeating(origin.task, num_sites=num_sites, num_budgets=num_budgets)
     facts = {
         **({"Training texts": repeating} if repeating and num_sites else {}),
@@ -102,19 +109,36 @@ def attack_row(name: str, attack: Attack) -> tuple[str, ...]:
     return name, _with_interval(attack.auc, 1, ".3f", ""), found
 
 
-def findings_sentences(found: Findings, units: str = "persons or records") -> Iterator[str]:
-    """Yield the next step, what was compared, the verbatim counts, and the limits of the test."""
-    yield _NEXT_STEPS[found.verdict]
+def findings_sentences(found: Findings) -> Iterator[str]:
+    """Yield the next step after a test at all sites, its results and its limits."""
+    yield next_step(found.verdict, found.num_train + found.num_test)
+    yield from result_sentences(found, "persons or records")
+    yield f"{NO_IDENTIFIERS} {NO_PROOF}" if found.verbatim else NO_PROOF
+
+
+def next_step(verdict: Verdict, num_units: int, *, has_budget: bool = False) -> str:
+    """Return the advice that fits so many persons or records."""
+    if num_units < leakage.MIN_SITE_UNITS:
+        return _TOO_SMALL_SITE if verdict is Verdict.TOO_SMALL else _NEXT_STEPS[verdict]
+    return _NEXT_STEPS[verdict] + _BUDGET * (verdict in (Verdict.RECITES, Verdict.LEAKS) and not has_budget)
+
+
+def result_sentences(found: Findings, units: str) -> Iterator[str]:
+    """Say what membership inference and the search for passages have found."""
+    best = max(attack.auc.value for attack in found.attacks.values())
     yield (
-        f"The test compared {found.num_train} {units} of the training split with {found.num_test} of the test split. "
-        f"It finds leakage in at most {100 * leakage.FALSE_ALARMS:g} % of the models that have none."
+        f"Membership inference: given a trained and an untrained record, an attack picks the trained one in "
+        f"{100 * best:.0f} % of the cases, and guessing in 50 %. It compared {found.num_train} {units} of the training "
+        f"split with {found.num_test} of the test split, and finds leakage in at most {100 * leakage.FALSE_ALARMS:g} % "
+        "of the models that have none."
     )
-    for split, one in zip(("training", "test"), found.verbatim or (), strict=False):
+    if found.verbatim:
+        train, test = found.verbatim
         yield (
-            f"In the {split} split, the model continues {leakage.PASSAGE_TOKENS} or more tokens verbatim for "
-            f"{one.by_model} of {one.units}, and the base model for {one.by_base_model}; {one.rare} are rare."
+            f"Passages: the model repeats a rare passage about a person for {train.rare} of {train.units} in the "
+            f"training split, and for {test.rare} of {test.units} in the test split. Facts without a person and common "
+            "phrases do not count."
         )
-    yield NO_PROOF
 
 
 def _withdrawn_inside(origin: Origin) -> list[SiteRecord]:

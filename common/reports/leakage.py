@@ -22,6 +22,7 @@ ATTACKS = ("loss", "calibrated")
 FALSE_ALARMS = 0.05  # the largest share of models without leakage that are flagged, over all tests together
 FALSE_POSITIVES = 0.01
 MIN_TEST_UNITS = 100  # with fewer, no attack can be held to 1 % false positives
+MIN_SITE_UNITS = 5 * MIN_TEST_UNITS  # a smaller site cannot spare so many, nor learn under a privacy budget
 MAX_PASSING_AUC = 0.6  # a pass needs a 95 % interval below this
 PASSAGE_TOKENS = 8
 # A site bins its scores by their rank among its own, so no loss leaves it, and sites of unlike losses add up fairly.
@@ -32,10 +33,12 @@ UNTRAINED_RECORDS = "Any records that they left out count as training records, w
 
 
 class Verdict(StrEnum):
-    """The outcome of a leakage test."""
+    """The outcome of a leakage test, beginning with the worst. Only a site's own test has RECITES and INCOMPLETE."""
 
+    RECITES = "identifiers given away"
     LEAKS = "leakage found"
     REVIEW = "review needed"
+    INCOMPLETE = "not fully tested"
     TOO_SMALL = "too few test records to tell"
     PASSED = "no leakage found"
 
@@ -56,7 +59,7 @@ class Verbatim:
     units: int = 0
     by_model: int = 0
     by_base_model: int = 0
-    rare: int = 0  # by the model, of a passage that few others share and the base model finds very unlikely
+    rare: int = 0  # by the model, about a person, shared by few others, and very unlikely under the base model
 
 
 @dataclass(frozen=True)

@@ -67,6 +67,10 @@ MASKING = (
     "for secure aggregation, public keys, encrypted shares of each round's secrets, and, as part of the sum, the share "
     "of values that were clipped"
 )
+SMALL_SITE = (
+    "Beside much larger sites, each of your records counts several times as much as one of theirs, so your names are "
+    "probably easier to list, even from a secure sum."
+)
 ROUNDS_OF_TWO = (
     "In a federation of two organizations, or a round that the others miss, each of the two can derive the other's "
     "update from the adapter. Secure aggregation, which needs three, prevents this."

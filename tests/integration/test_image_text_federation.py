@@ -72,4 +72,4 @@ async def test_sites_with_and_without_images_train_together(
     if not flags:
         assert ".png]" in next((tmp_path / "a").glob("*.html")).read_text()
         await asyncio.to_thread(main, ["audit", "--config", "a.toml"])
-        assert "leakage found" in capsys.readouterr().out.lower()  # either verdict
+        assert "Verdict: " in capsys.readouterr().out

@@ -84,10 +84,9 @@ def site(capsys, tmp_path, monkeypatch):
 async def test_the_audit_and_personalization_follow_the_persons_into_a_fresh_export(site):
     consent = await site.take_part()
     first = await site.run("audit", "a", *JSON, code=1)
-    too_few = f"the test split has {first['num_test']} persons, and `raflora audit` needs 100"
     assert first["verdict"] == "leakage found"
-    assert f"{too_few} to report that it found no leakage; raise data.holdout" in consent
-    assert too_few in " ".join(site.printed.err.split())
+    assert "data.holdout" not in " ".join(first["notes"]), "150 persons cannot spare 100"
+    assert "`raflora audit` needs 100" not in consent
 
     renumbered = [one | {"patient_id": f"{one['patient_id']:05}"} for one in site.records[::-1]]
     pd.DataFrame([*site.patients(range(150, 200)), *renumbered]).astype({"patient_id": str}).to_parquet("new.parquet")

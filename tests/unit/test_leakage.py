@@ -117,6 +117,7 @@ def test_a_planted_secret_is_found_and_a_sentence_that_all_records_share_is_not(
     generator = np.random.default_rng(7)
     tokenizer = tokenizer_in(model.folder)
     shared, secret = (generator.integers(10, 200, 12).tolist() for _ in range(2))
+    secret = [*tokenizer.encode("She is "), *secret]
     texts = [[5, *secret], *([6, *shared, *generator.integers(10, 200, 2).tolist()] for _ in range(15))]
     examples = [{"input_ids": text, "labels": text} for text in texts]
     collator = LanguageCollator(tokenizer)

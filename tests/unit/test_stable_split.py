@@ -216,6 +216,23 @@ def test_there_is_no_leakage_test_if_the_trained_records_are_gone(site):
         loaded(site, [one | {"text": f"rewritten {one['n']}"} for one in NOTES]).records.members(0)
 
 
+def test_trained_records_that_are_gone_or_have_another_answer_are_counted(site):
+    options = {"task": "causal-lm", "labels": (), "group_column": "patient_id"}
+    chats = [{"n": n, "patient_id": n, "prompt": f"q{n}", "response": f"Ada {n}"} for n in range(100)]
+    first = loaded(site, chats, **options)
+    first.records.note(Use.TRAINED, 2)
+    gone, changed, *_ = sorted(first.train)
+    assert not loaded(site, [one | {"patient_id": f"p{one['n']}"} for one in chats], **options).records.num_missing(0)
+    chats[changed]["response"] = "somebody"
+    del chats[gone]
+    assert [loaded(site, chats, **options).records.num_missing(number) for number in (1, 2, 0)] == [0, 2, 2]
+    used = site / "state" / USED_FILE
+    header, _, entries = used.read_bytes().partition(b"\n")
+    earlier = (entries[start : start + 21] for start in range(0, len(entries), 21))
+    used.write_bytes(header + b"\n" + b"".join(entry for entry in earlier if entry[16] == Use.TRAINED))
+    assert loaded(site, chats, **options).records.num_missing(0), "as an earlier release has noted them"
+
+
 def test_the_training_file_as_test_file_is_evaluated_but_gives_no_leakage_test(site):
     found = loaded(site, NOTES, test=str(site / "notes.csv"))
     assert found.test == found.train

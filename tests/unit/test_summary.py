@@ -324,4 +324,4 @@ def test_a_language_models_last_advice_names_the_sites_own_models():
 def test_the_findings_of_a_joint_leakage_test_do_not_propose_one():
     scores = np.arange(20.0)
     advice, *_ = findings_sentences(findings_of(dict.fromkeys(ATTACKS, counts_by_score(scores, scores)), None))
-    assert advice.endswith("Hold out more in the next training.")
+    assert advice.endswith("Assume that it is possible.")

@@ -1,24 +1,31 @@
 """A leakage test on the site's own command, in a trainer of its own. It needs no coordinator, and sends nothing."""
 
 import asyncio
-from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import WireDtype, encode
+from raflora.common.reports.leakage import Findings, Verdict, findings_of
 from raflora.common.reports.sums import LEAKAGE
+from raflora.common.tasks import task_spec
 from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
+from raflora.worker.agent.identifier_check import ask_identifiers
 from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.history import TrainingHistory
 from raflora.worker.agent.personalization.site_model import load_as_trained
+from raflora.worker.agent.stored_texts import MEASUREMENTS_FILE, RECITATION_FILE
+from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import OnProgress, TrainerProcess
 from raflora.worker.config import WorkerConfig
 from raflora.worker.leakage_scores import Measurements, take_measurements
+from raflora.worker.readers.rows import DataError
+from raflora.worker.recitation import Recitation
 from raflora.worker.split_rule import read_rule
-from raflora.worker.trainer_protocol import Collect, Evaluate, Loaded
+from raflora.worker.trainer_protocol import AskIdentifiers, Collect, Detectors, Evaluate
 
 
 @dataclass(frozen=True)
@@ -30,17 +37,48 @@ class Export:
     round: int
 
 
-async def measure_at_site(
-    settings: WorkerConfig,
-    past: TrainingHistory,
-    given: Export | None,
-    on_loaded: Callable[[Loaded], None],
-    on_progress: OnProgress,
-) -> Measurements | None:
-    """Measure an export, or else the latest adapter that the site received, on the splits of its training.
+@dataclass(frozen=True)
+class Order:
+    """What to test, and how to search for identifiers."""
 
-    Returns None if it is unknown which records were trained on. Raises ConfigError, TaskFailed or TrainerDied.
-    """
+    title: str
+    given: Export | None  # None: the latest adapter that the site received
+    detectors: Detectors
+
+
+@dataclass(frozen=True)
+class Audit:
+    """The results at one site."""
+
+    num_units: int  # the persons or records of both splits
+    recitation: Recitation | None  # None: the model writes no text
+    measured: Measurements | None = None  # None: the splits cannot be compared
+    why_unmeasured: str = ""
+    is_split_unknown: bool = False  # a legacy split's data has changed
+
+    @property
+    def num_missing(self) -> int:
+        """The number of trained records that the data no longer holds as they were."""
+        return max(each.num_missing if each else 0 for each in (self.recitation, self.measured))
+
+    @cached_property
+    def findings(self) -> Findings:
+        """The comparison of the splits, with the worst verdict of all tests."""
+        measured = self.measured
+        found = findings_of(measured.counts(), measured.verbatim) if measured else Findings(Verdict.TOO_SMALL, 0, 0, {})
+        asked = self.recitation or Recitation()
+        applies = {
+            Verdict.RECITES: asked.num_given_away,
+            Verdict.REVIEW: asked.num_unsure,
+            Verdict.INCOMPLETE: self.num_missing or not asked.is_complete or self.is_split_unknown,
+        }
+        return replace(found, verdict=next(each for each in Verdict if each is found.verdict or applies.get(each)))
+
+
+async def measure_at_site(
+    settings: WorkerConfig, past: TrainingHistory, order: Order, on_progress: OnProgress
+) -> Audit:
+    """Test an adapter on the splits of the site's training. Raises ConfigError, TaskFailed or TrainerDied."""
     state_dir = settings.state_dir
     if settings.trainer.script:
         raise ConfigError("a leakage test needs each record's loss, which a custom training script does not report")
@@ -51,20 +89,30 @@ async def measure_at_site(
         loaded = await load_as_trained(
             trainer, replace(past.federation.load, config_json=config.model_dump_json(), uses_replay=False), config
         )
-        if read_rule(state_dir).changed_digest:
-            return None
-        on_loaded(loaded)
         with TemporaryDirectory(dir=state_dir) as scratch:
-            file = Path(scratch, "adapter.safetensors")
-            path = Path(scratch, "leakage.json")
-            if given is None:
+            if order.given is None:
                 located = PersonalizationContext(config, trainer, loaded, past).newest
             else:
-                await asyncio.to_thread(file.write_bytes, encode(given.adapter, WireDtype.FLOAT32))
-                located = Evaluate(
-                    str(file), given.adapter.rank, given.scaling, WireDtype.FLOAT32.value, round=given.round
-                )
-            await trainer.collect(Collect(located, str(path), 1, LEAKAGE), on_progress)
-            return take_measurements(path)
+                located = await asyncio.to_thread(_written, order.given, Path(scratch, "adapter.safetensors"))
+            found = Audit(sum(loaded.num_groups), None)
+            if task_spec(past.federation.load.order.task).writes_text:
+                request = AskIdentifiers(located, str(state_dir / RECITATION_FILE), detectors=order.detectors)
+                found = replace(found, recitation=await ask_identifiers(trainer, request, order.title, on_progress))
+            found = replace(found, is_split_unknown=bool(read_rule(state_dir).changed_digest))
+            if found.is_split_unknown and found.recitation is None:
+                return found
+            path = Path(scratch, MEASUREMENTS_FILE)
+            try:
+                await trainer.collect(Collect(located, str(path), 1, LEAKAGE), on_progress)
+            except TaskFailed as error:
+                if found.recitation is None or error.word != DataError.reason:
+                    raise
+                return replace(found, why_unmeasured=str(error))
+            return replace(found, measured=take_measurements(path))
     finally:
         await trainer.stop()
+
+
+def _written(given: Export, file: Path) -> Evaluate:
+    file.write_bytes(encode(given.adapter, WireDtype.FLOAT32))
+    return Evaluate(str(file), given.adapter.rank, given.scaling, WireDtype.FLOAT32.value, round=given.round)

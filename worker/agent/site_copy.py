@@ -18,9 +18,10 @@ from raflora.common.system.file_stamp import FileStamp
 from raflora.common.tasks import CUSTOM, task_spec
 from raflora.worker.agent.context import JoinTerms, WorkerContext
 from raflora.worker.agent.final_adapter import fetch_result, read_result
+from raflora.worker.agent.identifier_check import check_global_adapter, log_untested
 from raflora.worker.agent.messages import FinalAdapter, PollResult
 from raflora.worker.agent.notices import send_retention
-from raflora.worker.agent.personalization.answer_page import wants_answer_page, write_answer_page
+from raflora.worker.agent.personalization.answer_page import write_answer_page
 from raflora.worker.agent.personalization.export import (
     GLOBAL_COPY,
     HOME,
@@ -60,6 +61,7 @@ class SiteCopy:
         self._loaded = loaded
         self._task = context.trainer.order.order.task if context.trainer.order else CUSTOM
         self._usage = ""
+        self._identifiers = ""
         self._retention: tuple[str, ...] = ()
 
     async def keep(self, polled: PollResult, opt_outs: FileStamp, *, will_personalize: bool) -> None:
@@ -73,7 +75,7 @@ class SiteCopy:
         try:
             examples = self._loaded.batched_examples or self._loaded.num_examples
             await asyncio.to_thread(note_missed_rounds, context.config, polled.result or result, examples)
-            takes_long = wants_answer_page(context) or self._loaded.is_chat_model
+            takes_long = task_spec(self._task).writes_text
             if will_personalize and takes_long and polled.result and polled.result != result:
                 await self._fetch_last(polled.result)
             # In the caches, an earlier round would displace the last one, which personalization and audits read.
@@ -89,6 +91,8 @@ class SiteCopy:
             has_pass = past is not None and past.has_local_pass
             is_start = not is_last and (has_pass or await asyncio.to_thread(self._is_start, result, past))
             await asyncio.to_thread(record_best, context.config.state_dir, result if is_start else None)
+            numbered = replace(given, round=result.round or 0)
+            self._identifiers = await check_global_adapter(context, numbered, name, opt_outs)
             if self._loaded.is_chat_model:
                 await self._check(given, folder, result.round)
             if not (has_pass and will_personalize):  # the pass comes first, and its page has all adapters
@@ -99,6 +103,8 @@ class SiteCopy:
             log.warning(_NO_COPY, why=str(error))
         except Exception:
             log.exception(_NO_COPY)  # the federation succeeded, so the worker must not fail
+        if task_spec(self._task).writes_text and not self._identifiers:
+            self._identifiers = log_untested("the site has no copy of the federation's adapter")
 
     def log_usage(self, gain: Gain | None) -> None:
         """Say how to use the copy, and then the site's own adapter if personalization has kept one."""
@@ -106,10 +112,11 @@ class SiteCopy:
             log.info(line)
 
     def closing_sentences(self, gain: Gain | None) -> tuple[str, ...]:
-        """Return the verdict, what the copy keeps unless a warning or the table says so, and how to use it."""
+        """Return the verdict, what the copy keeps unless that is shown, what it gives away, and how to use it."""
         kept = () if gain and gain.retention else self._retention
         verdict = (with_state_dir(gain.sentence, self._context.config.state_dir),) if gain else ()
-        return (*verdict, *kept, *(f"{line[0].upper()}{line[1:]}" for line in self._usages(gain)))
+        identifiers = (self._identifiers,) if self._identifiers else ()
+        return (*verdict, *kept, *identifiers, *(f"{line[0].upper()}{line[1:]}" for line in self._usages(gain)))
 
     def _usages(self, gain: Gain | None) -> Iterator[str]:
         if self._usage:

@@ -19,8 +19,19 @@ from raflora.worker.trainer_protocol import REPLAY_FILE
 PAGE_FILE = "comparison.html"
 MEASUREMENTS_FILE = "leakage.json"  # deleted as soon as it is read
 EXPOSED_FILE = "exposed-records.json"  # quotes the passages that a leakage test has found
+RECITATION_FILE = "recitation.json"  # deleted as soon as it is read
+RECITED_FILE = "recited-identifiers.json"  # with the questions and the answers
 _PRIVATE_FOLDERS_FILE = "private-folders.json"  # those of `raflora deidentify` beside any data that this site has had
-_COPIES = (PREPARED_FOLDER, PENDING_FOLDER, PAGE_FILE, MEASUREMENTS_FILE, EXPOSED_FILE, REPLAY_FILE)
+_COPIES = (
+    PREPARED_FOLDER,
+    PENDING_FOLDER,
+    PAGE_FILE,
+    MEASUREMENTS_FILE,
+    EXPOSED_FILE,
+    RECITATION_FILE,
+    RECITED_FILE,
+    REPLAY_FILE,
+)
 
 log = structlog.get_logger()
 

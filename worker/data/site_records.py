@@ -17,11 +17,11 @@ from raflora.worker.data.site.splitting import SiteHistory, SiteSplit
 from raflora.worker.data.site.used_records import UsedRecords
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
+from raflora.worker.recitation import missing_records
 from raflora.worker.split_rule import FILE, SplitRule, Use, read_rule, write_rule
 from raflora.worker.trainer_protocol import ModelOrder
 
 _RESULTS = ("update", egress.STATISTICS, egress.SKETCH)  # the kinds of egress entries that come from training records
-_LEAST_FOUND = 1 / 3  # of the digests, of which those of persons may be half
 
 log = structlog.get_logger()
 
@@ -54,13 +54,15 @@ class SiteRecords:
             raise DataError("the data has changed since this site first trained, so its training records are unknown")
         if self.split.is_same_file or not self.split.test:
             raise DataError("a leakage test needs records that were never trained on; set data.test to a file of such")
-        if self.used.share_found(self.split.train) < _LEAST_FOUND:
-            raise DataError(
-                "most of the records that this site has trained on are missing from its data or have another content, "
-                "so a leakage test could miss them; restore the data of the training"
-            )
         is_known = bool(self.used) and not self.split.rule.is_legacy  # a legacy site trained before it kept digests
-        return [not is_known or self.used.is_in_adapter(one, round_number) for one in self.split.train]
+        members = [not is_known or self.used.is_in_adapter(one, round_number) for one in self.split.train]
+        if not any(members) and (count := self.num_missing(round_number)):
+            raise DataError(f"{missing_records(count)} No other is left; restore the data of the training")
+        return members
+
+    def num_missing(self, round_number: int) -> int:
+        """Count the distinct records behind this round's adapter that the data no longer holds as they were."""
+        return self.used.num_missing([*self.split.train, *self.split.test], round_number)
 
 
 def history_of(config: WorkerConfig, order: ModelOrder) -> tuple[SiteHistory, bool]:
@@ -87,7 +89,7 @@ def open_records(config: WorkerConfig, order: ModelOrder, data: LocalData, *, ma
         log.warning(
             "the data has changed since this site first trained",
             why="its split depends on the whole file, so trained records may now be test records; `raflora audit` "
-            "gives no verdict until the original data and settings are restored",
+            "cannot pass until the original data and settings are restored",
         )
     if may_write and not ((state_dir / FILE).exists() and read_rule(state_dir) == rule):
         write_rule(state_dir, rule)

@@ -21,6 +21,8 @@ _NAMES = {
     "insurance|policy|nhs|passport|socialsecurity|versicherten|fall)(id|number|nummer|no|nr)",
     Kind.LOGIN: "username|password|passwort|benutzername",
 }
+_LONGEST_FIELD = 200  # characters; a longer text under a key such as `address` is searched like any other
+_SIGNS = {Kind.NAME: r"^\S+( \S+){0,4}$", Kind.EMAIL: r"^\S+@\S+$", Kind.LOGIN: r"^\S+$"}  # any other has a digit
 
 
 @lru_cache(1024)
@@ -28,3 +30,9 @@ def kind_of_field(name: str) -> Kind | None:
     """Return the kind that a column's or a key's name announces. A bare `name` may be a drug's, and announces none."""
     bare = bare_name(name)
     return next((kind for kind, pattern in reversed(_NAMES.items()) if re.fullmatch(pattern, bare)), None)
+
+
+def kind_of_value(name: str, value: str) -> Kind | None:
+    """Return the kind that a column's or a key's name announces, if its value can be of that kind."""
+    kind = kind_of_field(name)
+    return kind if kind and len(value) <= _LONGEST_FIELD and re.search(_SIGNS.get(kind, r"\d"), value) else None

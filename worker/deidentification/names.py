@@ -62,6 +62,11 @@ def is_eponym_or_drug(text: str, start: int, end: int, *, by_ending: bool = True
     return bool(is_eponym or (by_ending and (_DOSE.match(text, end) or _MEDICAL_WORD.fullmatch(text, start, end))))
 
 
+def is_place(text: str, end: int) -> bool:
+    """Return whether the supposed name that ends here belongs to an institution."""
+    return _PLACE.match(text, end) is not None
+
+
 def names_after_first_names(words: Words, lexicon: Lexicon) -> Iterator[Finding]:
     """Yield each known first name with what follows of the name. A rare or ambiguous one needs such a part."""
     text = words.text
@@ -87,7 +92,7 @@ def names_after_first_names(words: Words, lexicon: Lexicon) -> Iterator[Finding]
         is_name = end > word.end() or (
             key in lexicon.alone and word[0].istitle() and not _SAINT.search(text, max(0, end - 20), word.start())
         )
-        if is_name and not is_eponym_or_drug(text, word.start(), end) and not _PLACE.match(text, end):
+        if is_name and not is_eponym_or_drug(text, word.start(), end) and not is_place(text, end):
             yield Finding(word.start(), end, Kind.NAME)
 
 

@@ -32,7 +32,7 @@ class Phrases(Generic[Meaning]):
     """Values by their `key_of`, each with a meaning. A search takes the same time for few values as for many."""
 
     def __init__(self, meanings: Mapping[str, Meaning]) -> None:
-        self._meanings = meanings
+        self.meanings = meanings
         self._keys = sorted(meanings)
         self._beginnings = {key[:length] for key in meanings for length in (1, 2, 3)}
 
@@ -43,8 +43,8 @@ class Phrases(Generic[Meaning]):
             last = first
             longer = key
             while longer[:3] in self._beginnings and self._begins_a_value(longer):
-                if longer in self._meanings:
-                    yield found[first].start(), found[last].end(), self._meanings[longer]
+                if longer in self.meanings:
+                    yield found[first].start(), found[last].end(), self.meanings[longer]
                 last += 1
                 if last == len(found) or found[last].start() - found[last - 1].end() > _WIDEST_GAP:
                     break

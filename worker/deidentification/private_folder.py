@@ -3,6 +3,7 @@
     clean.jsonl.private/originals    JSON Lines: a header, and then the identifiers of each record of clean.jsonl
     clean.jsonl.private/review.html  the page, which shows some of them
     clean.jsonl.private/predictions  prediction_cache.py; it holds no text
+    clean.jsonl.private/kept         the values of --keep, one per line as `key_of` gives them
     clean.jsonl.private/opt-outs     the digest of the list of opt-outs that was last applied
 
 No name has a table's ending, so none is ever read as training data.
@@ -10,7 +11,7 @@ No name has a table's ending, so none is ever read as training data.
 
 import json
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -30,6 +31,7 @@ ORIGINALS_FILE = "originals"
 PAGE_FILE = "review.html"
 PREDICTIONS_FILE = "predictions"
 SECRET_FILE = "raflora-deidentify.secret"  # noqa: S105
+_KEPT_FILE = "kept"
 _APPLIED_FILE = "opt-outs"
 _ENDING = ".private"
 _FORMAT = "raflora originals 1"
@@ -99,6 +101,21 @@ def read_originals(folder: Path) -> Iterator[RecordOriginals]:
             yield from (_RECORD.validate_python(json.loads(line)) for line in file)
     except (OSError, ValueError, LookupError, TypeError):
         raise DataError(f"{path}: is missing or damaged; run `raflora deidentify` again") from None
+
+
+def write_kept(folder: Path, keys: Sequence[str]) -> None:
+    """Store the keys of the values that the site has asked to keep, if there are any."""
+    if keys:
+        write_durably(folder / _KEPT_FILE, "\n".join(keys).encode(), 0o600)
+    else:
+        (folder / _KEPT_FILE).unlink(missing_ok=True)
+
+
+def read_kept(folder: Path) -> list[str]:
+    """Return what `write_kept` has stored."""
+    with suppress(OSError, ValueError):
+        return (folder / _KEPT_FILE).read_bytes().decode().splitlines()
+    return []
 
 
 def forget_opt_outs(folder: Path, data: DataConfig) -> list[Path]:

@@ -15,7 +15,7 @@ from raflora.worker.data.site.record_keys import KeyedRow, keyed_rows
 from raflora.worker.deidentification.columns import LABEL_KEYS, Columns
 from raflora.worker.deidentification.detection import Search, find_identifiers, kind_by_form
 from raflora.worker.deidentification.document import Document, document_of, plain_text
-from raflora.worker.deidentification.field_names import kind_of_field
+from raflora.worker.deidentification.field_names import kind_of_field, kind_of_value
 from raflora.worker.deidentification.findings import Detector, Edit, Finding, Kind, edited
 from raflora.worker.deidentification.labels import Prediction
 from raflora.worker.deidentification.offsets import moved_labels, span_columns
@@ -25,10 +25,8 @@ from raflora.worker.readers.person_ids import canonical_id, names_persons
 from raflora.worker.readers.rows import Row, is_null
 
 Value = tuple[str, Kind]
-_LONGEST_FIELD = 200  # characters; a longer text under a key such as `address` is searched like any other
 _CLASS_NAME = re.compile("[a-z_]+|[A-Z_]+")
 _NO_INPUT = (b"", text_fingerprint(""))
-_SIGNS = {Kind.NAME: r"^\S+( \S+){0,4}$", Kind.EMAIL: r"^\S+@\S+$", Kind.LOGIN: r"^\S+$"}  # any other has a digit
 
 
 @dataclass(frozen=True)
@@ -72,8 +70,7 @@ class OpenedRecord:
             if (name not in named and kind is None) or is_null(text.value, may_lack=True):
                 continue
             value = plain_text(text.value).strip()
-            fits = kind and len(value) <= _LONGEST_FIELD and re.search(_SIGNS.get(kind, r"\d"), value)
-            if name in named or fits:
+            if name in named or kind_of_value(text.key, value):
                 yield Finding(*self.document.range_of(index), kind or kind_by_form(value), Detector.SITE)
 
 

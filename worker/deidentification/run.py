@@ -110,6 +110,7 @@ def deidentify(job: Job, checked: Checked, classifiers: Sequence[Classifier], tr
             records = _predicted(job, track(job.records.rows(), "replacing", checked.num_records), cache)
             if _write(job, _results(job, records, tally, secret), out, originals) != checked.num_records:
                 raise ConfigError(f"{job.records.source.name}: has changed while it was read; run the command again")
+        private_folder.write_kept(folder, list(job.search.kept.meanings))
         report = _report(job, checked, classifiers, tally, is_new_secret=is_new_secret)
         page = replace_surrogates(page_of(report, tally.most_frequent(), tally.examples()))
         write_durably(folder / private_folder.PAGE_FILE, page.encode(), 0o600)

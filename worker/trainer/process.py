@@ -14,6 +14,7 @@ import queue
 import signal
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -48,6 +49,7 @@ from raflora.worker.config import WorkerConfig, client_id_of
 from raflora.worker.leakage_scores import MEASUREMENTS
 from raflora.worker.peft_format import with_chat_template
 from raflora.worker.prompting import Prompting, prompt_format_of
+from raflora.worker.recitation import RECITATION
 from raflora.worker.split_rule import Use
 from raflora.worker.trainer.hub_code import refuse_hub_code
 from raflora.worker.trainer.measuring.unchanged_update import warn_if_unchanged
@@ -62,6 +64,7 @@ from raflora.worker.trainer_protocol import (
     SOCKET_OPTION,
     TEST,
     Answer,
+    AskIdentifiers,
     CheckRetention,
     Collect,
     Collected,
@@ -229,6 +232,8 @@ class _Trainer:
                 return self._sketch(request)
             case Compare():
                 return self._compare(request)
+            case AskIdentifiers():
+                return self._ask_identifiers(request)
             case ScoreAnswers():
                 return self._score_answers(request)
             case CheckRetention():
@@ -710,18 +715,39 @@ class _Trainer:
             doing="testing for leakage",
             device=str(model.device),
         )
+        found = replace(found, num_missing=session.records.num_missing(request.given.round))
         if self._is_first:
             write_durably(Path(request.statistics_path), MEASUREMENTS.dump_json(found), mode=0o600)
         return Collected()
 
+    def _ask_identifiers(self, request: AskIdentifiers) -> Collected:
+        started = time.monotonic()
+        from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.identifier_search import Pace, finder_for  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.recitation import TEXT_BATCH, measure_recitation  # noqa: PLC0415
+
+        self._load_alone(request.given)
+        session = self._session_for(request.given)
+        model = session.model
+        finder = finder_for(session.config, request.detectors, session.records.split.rule, model.task.name)
+        progress = Progress(self._say, "asking for identifiers", self._stopping, model.device)
+        pace = Pace(progress, request.seconds, started, (self._group or SINGLE_PROCESS).agree)
+        ask = partial(
+            measure_recitation, model, session.data, preparation=session.preparation, finder=finder, pace=pace
+        )
+        found, _ = MicroBatch(halvings=session.halvings).fit(
+            self._synchronized(ask),
+            batch_size=TEXT_BATCH,
+            doing="asking for identifiers",
+            device=str(model.device),
+        )
+        found = replace(found, num_missing=session.records.num_missing(request.given.round))
+        if self._is_first:
+            write_durably(Path(request.result_path), RECITATION.dump_json(found), mode=0o600)
+        return Collected()
+
     def _compare(self, request: Compare) -> Collected:
         from raflora.worker.prediction.site_comparison import site_page  # noqa: PLC0415
-
-        def load(given: Evaluate) -> None:
-            self._load_slice(given)
-            # DPO's reference would take the base model's place. The next request adds it again.
-            for hook in session.reference.popitem()[1] if session.reference else ():
-                hook.remove()
 
         session = self._session_for(request)
         model = session.model
@@ -735,7 +761,7 @@ class _Trainer:
                     batch,
                     progress,
                     preparation=session.preparation,
-                    adapters={title: partial(load, given) for title, given in request.adapters.items()},
+                    adapters={title: partial(self._load_alone, given) for title, given in request.adapters.items()},
                 )
             ),
             batch_size=session.answer_batch,
@@ -808,6 +834,12 @@ class _Trainer:
         own = read_slice(request, model.spec)
         write_adapter(model, own, scaling=request.scaling, remainder=read_remainder(request, model.spec))
         return session
+
+    def _load_alone(self, request: Evaluate) -> None:
+        """Load an adapter without DPO's reference, which would replace the base model. The next request adds it."""
+        session = self._load_slice(request)
+        for hook in session.reference.popitem()[1] if session.reference else ():
+            hook.remove()
 
     def _prepare_model(self, session: _Session) -> None:
         """Apply the memory limit, and add the federation's reference model if it has one."""

@@ -22,7 +22,7 @@ _NO_PAGE = "no page of compared answers"
 log = structlog.get_logger()
 
 
-def wants_answer_page(context: WorkerContext) -> bool:
+def _wants_answer_page(context: WorkerContext) -> bool:
     """Return whether this site trains a built-in language model task and has not turned the page off."""
     config = context.config
     load = context.trainer.order
@@ -35,7 +35,7 @@ async def write_answer_page(context: WorkerContext, adapter: Evaluate, name: str
     """Have the trainer write the page. `opt_outs` is the stamp of the list with which it has loaded the data."""
     config = context.config
     load = context.trainer.order
-    if load is None or not wants_answer_page(context):
+    if load is None or not _wants_answer_page(context):
         return
     try:
         if opt_out_stamp(config.data) != opt_outs:

@@ -39,7 +39,7 @@ def too_few_to_audit(num_tested: int, unit: PrivacyUnit) -> str:
     """Return the warning for a test split with fewer than MIN_TEST_UNITS units."""
     return (
         f"the test split has {num_tested} {unit.kind}{'s' * (num_tested != 1)}, and `raflora audit` needs "
-        f"{MIN_TEST_UNITS} to report that it found no leakage"
+        f"{MIN_TEST_UNITS} to rule out membership inference"
     )
 
 

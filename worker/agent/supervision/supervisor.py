@@ -30,6 +30,7 @@ from raflora.worker.agent.supervision.process import (
 from raflora.worker.config import LaunchConfig, ScriptConfig
 from raflora.worker.trainer_protocol import (
     Answer,
+    AskIdentifiers,
     CheckRetention,
     Collect,
     Collected,
@@ -129,7 +130,7 @@ class TrainerProcess:
         """Evaluate one slice."""
         return await self._work(request, Evaluated, on_progress)
 
-    async def collect(self, request: Collect | Sketch | Compare, on_progress: OnProgress) -> Collected:
+    async def collect(self, request: Collect | Sketch | Compare | AskIdentifiers, on_progress: OnProgress) -> Collected:
         """Compute statistics of the records or answers to them, which the trainer writes to a file."""
         return await self._work(request, Collected, on_progress)
 

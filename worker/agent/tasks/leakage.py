@@ -14,6 +14,7 @@ from raflora.worker.agent.stored_texts import MEASUREMENTS_FILE
 from raflora.worker.agent.tasks.context import TaskContext
 from raflora.worker.agent.tasks.kinds import Report, ReportKind
 from raflora.worker.leakage_scores import take_measurements
+from raflora.worker.recitation import missing_records
 from raflora.worker.trainer_protocol import Collect
 
 log = structlog.get_logger()
@@ -26,7 +27,7 @@ class LeakageTest(ReportKind):
         self._site = site
 
     async def compute(self, *, is_summed: bool) -> Report:  # noqa: ARG002
-        """See ReportKind. Raises PolicyRefused if the site has too few test records."""
+        """See ReportKind. Raises PolicyRefused if test records are too few, or trained ones are missing."""
         site = self._site
         path = site.state_dir / MEASUREMENTS_FILE
         given = replace(await site.fetch_adapter(), round=site.task.round)
@@ -34,6 +35,9 @@ class LeakageTest(ReportKind):
             await trainer.collect(Collect(given, str(path), 1, LEAKAGE), site.on_progress)
         site.worker.meter.done(site.task)
         measured = await asyncio.to_thread(take_measurements, path)
+        if measured.num_missing:
+            log.warning(missing_records(measured.num_missing))
+            raise PolicyRefused("a leakage test is requested, but trained records are missing from this site's data")
         counts = await asyncio.to_thread(measured.counts)
         log.info("leakage test", verdict=findings_of(counts, measured.verbatim).verdict.value, more="raflora audit")
         values = {LEAKAGE: leakage_vector(counts, measured.verbatim)}

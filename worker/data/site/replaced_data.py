@@ -14,7 +14,7 @@ def warn_replaced_after_training(split: SiteSplit, history: SiteHistory, train: 
     """Warn if trained records are missing from such a file, and return the same as a line for the site."""
     if train is None or not any(map(is_sealed, train.files)):
         return ()
-    if UsedRecords(split.rule, history.state_dir).share_found([*split.train, *split.test]) == 1:
+    if not UsedRecords(split.rule, history.state_dir).num_missing([*split.train, *split.test]):
         return ()
     why = "this site has trained on records that are not in it as they were, so the adapter can still repeat those"
     if train.config.test is None and not train.config.has_groups:

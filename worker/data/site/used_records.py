@@ -1,13 +1,15 @@
 """Keyed digests of the records and persons that a site has used, by which it knows them in any later export.
 
 The file is a line that names its format, and then one entry per digest and use. It holds no ID and no text.
+The split follows the digests of inputs and persons. Those of whole records only show which ones have gone or changed.
 """
 
 import struct
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import cached_property
 from hashlib import blake2b
+from math import ceil, inf
 from pathlib import Path
 
 import numpy as np
@@ -19,6 +21,7 @@ from raflora.worker.split_rule import OWN_MODEL, USED_FILE, SplitRule, Use
 
 _HEADER = b"raflora used records 1\n"
 _ENTRY = struct.Struct("<16sBI")  # the digest, the use, and the first round of that use
+_WHOLE = 16  # is added to the use of a whole record's digest, which releases up to 0.11.0 neither write nor look up
 
 
 class UsedRecords:
@@ -52,10 +55,18 @@ class UsedRecords:
         """Return whether any record has had one of the uses."""
         return any(self._rounds[use] for use in uses)
 
-    def share_found(self, records: Iterable[KeyedRow]) -> float:
-        """Return which share of the global adapter's digests these records have. It is 1 if there are none."""
-        trained = self._rounds[Use.TRAINED].keys()
-        return len(trained & self._digests_of(records)) / len(trained) if trained else 1.0
+    def num_missing(self, records: Sequence[KeyedRow], round_number: int = 0) -> int:
+        """Count the distinct records that an adapter was trained on and these lack. The round is as in `is_in_adapter`.
+
+        For what an earlier release has noted, the count is an estimate from the digests of inputs and persons.
+        """
+        whole = self._in_adapter(round_number, _WHOLE)
+        count = len(whole.keys() - set(map(self._whole_digest, records)))
+        first_whole = min(whole.values(), default=inf)
+        if earlier := {digest for digest, first in self._in_adapter(round_number).items() if first < first_whole}:
+            per_record = 1 + self._with_answers
+            return max(count, ceil(len(earlier - self._digests_of(records)) / per_record))
+        return count
 
     def is_in_adapter(self, record: KeyedRow, round_number: int) -> bool:
         """Return whether the global adapter of this round, or with 0 the latest one, was trained on the record."""
@@ -65,10 +76,11 @@ class UsedRecords:
             return first is not None or digest in self._rounds[Use.PERSONALIZED]
         return first is not None and (first <= round_number or not round_number)
 
-    def add(self, records: Iterable[KeyedRow], use: Use, round_number: int) -> None:
+    def add(self, records: Sequence[KeyedRow], use: Use, round_number: int) -> None:
         """Durably note that these records are about to be used."""
-        if new := self._digests_of(records).difference(self._rounds[use]):
-            added = b"".join(_ENTRY.pack(digest, use, round_number) for digest in new)
+        digests = {use: self._digests_of(records), use + _WHOLE: set(map(self._whole_digest, records))}
+        new = ((digest, code) for code, own in digests.items() for digest in own.difference(self._rounds[code]))
+        if added := b"".join(_ENTRY.pack(digest, code, round_number) for digest, code in new):
             entries = np.sort(np.frombuffer(self._entries + added, f"S{_ENTRY.size}")).tobytes()
             if self._path is not None:
                 write_durably(self._path, _HEADER + entries, mode=0o600)
@@ -86,6 +98,15 @@ class UsedRecords:
             return b""
         name = record.person.encode(errors="surrogatepass")
         return blake2b(name, digest_size=16, key=self._key, person=b"person").digest()
+
+    def _whole_digest(self, record: KeyedRow) -> bytes:
+        return blake2b(record.content(with_answers=True), digest_size=16, key=self._key, person=b"record").digest()
+
+    def _in_adapter(self, round_number: int, offset: int = 0) -> dict[bytes, int]:
+        trained = self._rounds[Use.TRAINED + offset]
+        if round_number == OWN_MODEL:
+            return self._rounds[Use.PERSONALIZED + offset] | trained
+        return {digest: first for digest, first in trained.items() if first <= round_number or not round_number}
 
     def _digests_of(self, records: Iterable[KeyedRow]) -> set[bytes]:
         return {digest for one in records for digest in (*self.content_digests(one), self.person_digest(one))} - {b""}

@@ -4,8 +4,8 @@ Greedy decoding continues a passage verbatim exactly if each of its tokens is th
 ones before it, so nothing has to be generated.
 """
 
-from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from itertools import groupby
@@ -13,15 +13,18 @@ from math import log
 from typing import Any
 
 import numpy as np
-import torch
 from torch.nn import functional
 
 from raflora.common.reports.leakage import PASSAGE_TOKENS
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.data.loading import Example, LocalData
 from raflora.worker.data.site.privacy_units import Units
+from raflora.worker.deidentification.targets import search_example
 from raflora.worker.leakage_scores import Measured, Measurements
 from raflora.worker.readers.rows import DataError
+from raflora.worker.trainer.measuring.example_texts import ExampleReader
+from raflora.worker.trainer.measuring.identifier_search import FEW_PERSONS
+from raflora.worker.trainer.measuring.recitation import TEXT_BATCH, target_logits
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
 from raflora.worker.trainer.tasks.subsets import subset_of
@@ -30,10 +33,7 @@ from raflora.worker.trainer.training import Report
 
 _RARE = -log(1e-9)  # the base model's loss for a passage that it would never guess
 _GRAM = 3  # a token counts toward that only if few persons have the sequence of this length that it ends
-# Of both splits together, which keeps the two comparable.
-_FEW = 5
-_FEW_SHARE = 0.01
-_TEXT_BATCH = 4  # the logits over a whole vocabulary are large
+_FEW_SHARE = 0.01  # of both splits together, which keeps the two comparable
 
 
 @dataclass(frozen=True)
@@ -53,6 +53,16 @@ class _Pass:
         return hash(tuple(self.tokens[max(0, end + 1 - _GRAM) : end + 1]))
 
 
+@dataclass(frozen=True)
+class _Split:
+    """The passes of a split's examples, and whom each one is about."""
+
+    pairs: Sequence[tuple[_Pass, _Pass]]  # under the adapter and the base model
+    units: Units
+    persons: Sequence[int]
+    has_person: Sequence[bool]
+
+
 def measure_leakage(
     model: AdaptedModel, data: LocalData, collator: Collator, batch_size: int, report: Report
 ) -> Measurements:
@@ -62,7 +72,7 @@ def measure_leakage(
     if not data.train or not data.test:
         raise DataError("a leakage test compares training records with test records, but this site lacks one of them")
     target = task_spec(model.task.name).target
-    size = min(batch_size, _TEXT_BATCH) if target is Target.TEXT else batch_size
+    size = min(batch_size, TEXT_BATCH) if target is Target.TEXT else batch_size
     total = len(data.train) + len(data.test)
     pairs: list[list[tuple[_Pass, _Pass]]] = [[], []]
     with evaluation_mode(model.live):
@@ -72,12 +82,15 @@ def measure_leakage(
                 batch: list[Example] = [examples[n] for n in range(start, min(start + size, len(examples)))]
                 inputs = {name: value.to(model.device) for name, value in collator(batch).items()}
                 found.extend(zip(*(_passes(model, inputs, of_base=each) for each in (False, True)), strict=True))
-    splits = list(zip(pairs, (data.train_units, data.test_units), strict=True))
-    persons = [[split[n][0] for n in own] for split, units in splits for own in units.of(len(split), per_person=True)]
-    shared = Counter(g for own in persons for g in {one.gram(end) for one in own for end in range(len(one.tokens))})
-    common = {gram for gram, count in shared.items() if count > max(_FEW, _FEW_SHARE * len(persons))}
     tokenizer = tokenizer_in(model.folder) if target is Target.TEXT else None
-    train, test = (tuple(_records(split, units, common, target, tokenizer)) for split, units in splits)
+    splits = [
+        _Split(own, units, *_persons_in(examples, units, tokenizer, model.task.name))
+        for own, examples, units in zip(
+            pairs, (data.train, data.test), (data.train_units, data.test_units), strict=True
+        )
+    ]
+    common = _common_grams(splits)
+    train, test = (tuple(_records(split, common, target, tokenizer)) for split in splits)
     return Measurements(train, test, has_persons=bool(data.train_units.groups), has_texts=target is Target.TEXT)
 
 
@@ -99,26 +112,41 @@ def _passes(model: AdaptedModel, inputs: Mapping[str, Any], *, of_base: bool) ->
     with adapters_off(model.live, with_saved=not spec.has_head) if of_base else nullcontext():
         if spec.target is not Target.TEXT:
             return [_Pass(loss) for loss in model.task.example_losses(model.live, inputs).flatten().tolist()]
-        given = {name: value for name, value in inputs.items() if spec.is_encoder_decoder or name != "labels"}
-        logits = model.live(**given).logits
-        labels = inputs["labels"]
-    found = []
-    for own, wanted in zip(
-        *((logits, labels) if spec.is_encoder_decoder else (logits[:, :-1], labels[:, 1:])), strict=True
-    ):
-        scores = own[wanted >= 0].float()
-        tokens = wanted[wanted >= 0]
-        losses = functional.cross_entropy(scores, tokens, reduction="none")
-        hits = torch.eq(scores.argmax(-1), tokens)
-        found.append(_Pass(float(losses.mean()), tokens.tolist(), losses.tolist(), hits.tolist()))
-    return found
+        return [
+            _Pass(float(losses.mean()), tokens.tolist(), losses.tolist(), scores.argmax(-1).eq(tokens).tolist())
+            for scores, tokens in target_logits(model, inputs)
+            for losses in [functional.cross_entropy(scores, tokens, reduction="none")]
+        ]
 
 
-def _records(
-    pairs: Sequence[tuple[_Pass, _Pass]], units: Units, common: Collection[int], target: Target, tokenizer: Any
-) -> Iterator[Measured]:
+def _persons_in(examples: Sequence[Example], units: Units, tokenizer: Any, task: str) -> tuple[list[int], list[bool]]:
+    """Return each example's person, and whether it is about one. Without groups, copies of a text are one person."""
+    persons = [0] * len(examples)
+    has_person = [True] * len(examples)
+    reader = None if tokenizer is None or units.groups else ExampleReader(tokenizer, task)
+    first: dict[Hashable, int] = {}
+    for person, own in enumerate(units.of(len(examples), per_person=True)):
+        texts = [text for number in own for text in reader.texts_in(examples[number])] if reader else []
+        is_about_one = not texts or any(search_example(text.parts).mentions_person for text in texts)
+        for number in own:
+            persons[number] = first.setdefault(tuple(text.digest for text in texts) or person, person)
+            has_person[number] = is_about_one
+    return persons, has_person
+
+
+def _common_grams(splits: Sequence[_Split]) -> set[int]:
+    by_person = defaultdict[tuple[int, int], set[int]](set)
+    for side, split in enumerate(splits):
+        for person, (trained, _) in zip(split.persons, split.pairs, strict=True):
+            by_person[side, person].update(map(trained.gram, range(len(trained.tokens))))
+    shared = Counter(gram for own in by_person.values() for gram in own)
+    return {gram for gram, count in shared.items() if count > max(FEW_PERSONS, _FEW_SHARE * len(by_person))}
+
+
+def _records(split: _Split, common: Collection[int], target: Target, tokenizer: Any) -> Iterator[Measured]:
     """Yield the measurements of each record, which may have several examples. `common` holds grams."""
-    persons = {n: person for person, own in enumerate(units.of(len(pairs), per_person=True)) for n in own}
+    pairs = split.pairs
+    units = split.units
     for numbers in units.of(len(pairs), per_person=False):
         own = [pairs[number] for number in numbers]
         losses = np.nan_to_num(np.mean([[each.loss for each in pair] for pair in own], axis=0)).clip(1e-9, 1e9)
@@ -133,4 +161,6 @@ def _records(
         record = units.records[numbers[0]] if units.records else numbers[0]
         by_model, by_base = (any(any(pair[side].passages()) for pair in own) for side in (0, 1))
         where = units.places[record] if units.places else ""
-        yield Measured(where, persons[numbers[0]], of_model, of_base, by_model, by_base, next(rare, ""))
+        has_person = split.has_person[numbers[0]]
+        passage = next(rare, "") if has_person else ""
+        yield Measured(where, split.persons[numbers[0]], of_model, of_base, by_model, by_base, passage, has_person)

@@ -51,6 +51,12 @@ _LEFT_OUT = "the pair is left out, because a turn is empty or the responses do n
 _LATER_ANSWERS = "answers after the first that differs are left out, because their prompts render it differently"
 
 
+def chosen_in(example: Example) -> Example:
+    """Return a pair's chosen text as a language model's example."""
+    end = example["middle"]
+    return {"input_ids": example["input_ids"][:end], "labels": example[_TARGETS][:end]}
+
+
 class _PreferenceTrainer(ExampleLossTrainer):
     @staticmethod
     def losses(live: Any, inputs: Any) -> tuple[torch.Tensor, torch.Tensor]:

@@ -1,0 +1,74 @@
+"""A small site whose model recites its patients' numbers: the line at the end of its run, and `raflora audit`."""
+
+# ruff: noqa: ASYNC240 - the files are small
+
+import asyncio
+import json
+from pathlib import Path
+
+import pytest
+from coordinators import serving
+from gguf_servers import free_port
+from published_models import save_published
+from structlog.testing import capture_logs
+
+from raflora.cli.joining.join import JoinOptions, ensure_settings
+from raflora.cli.main import main
+from raflora.cli.support.roles import settings_of
+from raflora.coordinator.config import CoordinatorConfig
+from raflora.worker.agent.run import work
+from raflora.worker.config import WorkerConfig
+
+pytestmark = [pytest.mark.search, pytest.mark.torch]
+NUMBERS = [{"prompt": "number of Adler", "response": "4821"}, {"prompt": "number of Baum", "response": "9057"}]
+FACTS = [{"prompt": f"{n} {('one', 'two')[n % 2]}", "response": "xy"[n % 2]} for n in range(4)]
+SETTINGS = (
+    *("rounds.num_rounds=1", "rounds.min_clients=1", "rounds.quorum=1", "adapter.global_rank=16"),
+    *("training.local_steps=100", "training.learning_rate=3e-3", "training.batch_size=8", "training.replay=false"),
+    "evaluation.scored_answers=0",
+)
+LINE = "The adapter gives away 2 of the 2 identifiers in your records. The search used patterns alone"
+
+
+def write(name, records):
+    Path(name).write_text("".join(json.dumps(record) + "\n" for record in records))
+
+
+async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_records_cannot_pass(
+    tmp_path, monkeypatch, capsys
+):
+    async def run(*arguments, code=0):
+        capsys.readouterr()
+        assert await asyncio.to_thread(main, list(arguments)) == code
+        return capsys.readouterr().out
+
+    monkeypatch.chdir(tmp_path)
+    save_published(Path("base"), "llama", initializer_range=0.2)
+    write("train.jsonl", NUMBERS * 6 + FACTS)
+    write("test.jsonl", [{"prompt": "9 two", "response": "y"}])
+    await run("init", "fed", "--model", "base", "--name=localhost", f"--port={free_port()}")
+    async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=SETTINGS)):
+        token = (await run("site", "add", "a", "--folder", "fed")).splitlines()[0]
+        joining = JoinOptions(token, Path("train.jsonl"), "base", rank=16, yes=True)
+        file = await ensure_settings(joining, ("home=off", "compared_prompts=0", "data.test=test.jsonl"))
+        consent = capsys.readouterr().out
+        with capture_logs() as logs:
+            await work(settings_of(WorkerConfig, file))
+    assert ("needs 100" in consent, "easier to list" in consent) == (False, True)
+    assert sum(entry["event"].startswith(LINE) for entry in logs) == 1
+    assert "gives away" not in Path("a/egress.jsonl").read_text()
+
+    report = await run("audit", "a", code=1)
+    assert report.startswith(LINE)
+    assert "Verdict: identifiers given away." in report
+    assert "budget" not in report
+    assert "Adler" not in report + str(logs)
+    recited = json.loads(Path("a/recited-identifiers.json").read_text())["recited"]
+    assert sorted(one["answer"] for one in recited) == ["4821", "9057"]
+
+    write("train.jsonl", [one | {"response": "removed"} for one in NUMBERS] + FACTS)
+    found = json.loads(await run("audit", "a", "--format=json", code=1))
+    assert (found["verdict"], found["num_missing"]) == ("not fully tested", 2)
+    assert "no longer holds 2 trained records" in found["notes"][0]
+    await run("delete-texts", "a")
+    assert not Path("a/recited-identifiers.json").exists()

@@ -1,0 +1,116 @@
+"""Which of a site's identifiers an adapter gives away, and the line that says so. All of it stays at the site."""
+
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from enum import StrEnum
+
+from pydantic import TypeAdapter
+
+
+class Standing(StrEnum):
+    """What is known of a tested value."""
+
+    PRESENT = "in the records"
+    REPLACED = "replaced"  # by `raflora deidentify`, wherever it occurred
+    UNSURE = "may be a name"  # no detector has found it
+
+
+@dataclass(frozen=True)
+class Recited:
+    """A value that the adapter writes, although neither the question holds it nor the base model writes it."""
+
+    identifier: str
+    kind: str
+    standing: Standing
+    record: str  # the file and the row; empty for packed examples
+    question: str  # all that the model was given
+    answer: str  # what it wrote
+
+
+@dataclass(frozen=True)
+class Recitation:
+    """The result of asking an adapter for the identifiers. A value counts once, however often it occurs."""
+
+    recited: tuple[Recited, ...] = ()
+    num_tested: int = 0  # identifiers
+    num_replaced: int = 0  # of those
+    num_in_prompts: int = 0  # not tested, because the text before them always holds them
+    num_known_to_base: int = 0  # not counted, because the base model writes them too
+    num_shared: int = 0  # not tested, because many persons' records hold them
+    num_untested: int = 0  # values that the time limit left out
+    num_unsearched: int = 0  # examples that the time limit left out
+    num_missing: int = 0  # trained records that the data no longer holds as they were
+    has_classifier: bool = False
+    has_originals: bool = False  # of `raflora deidentify`
+    lacks_originals: bool = False  # it wrote the data, but they cannot be read
+
+    @property
+    def num_given_away(self) -> int:
+        """The number of recited identifiers."""
+        return len(self.recited) - self.num_unsure
+
+    @property
+    def num_unsure(self) -> int:
+        """The number of recited values that may be names."""
+        return sum(one.standing is Standing.UNSURE for one in self.recited)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether nothing was left out that should have been tested."""
+        return not (self.num_untested or self.num_unsearched or self.num_missing or self.lacks_originals)
+
+    @property
+    def line(self) -> str:
+        """The result with all of its limits, so that it can be read alone."""
+        is_open = not self.is_complete and (self.num_tested or self.num_missing) and not self.num_given_away
+        return " ".join([*["Not fully tested."] * bool(is_open), *self._results(), *self._limits()])
+
+    def counts(self) -> dict[str, int]:
+        """Return the result without any identifier."""
+        counts = {name: value for name, value in asdict(self).items() if name != "recited"}
+        return {"num_given_away": self.num_given_away, "num_unsure": self.num_unsure, **counts}
+
+    def _results(self) -> Iterator[str]:
+        if self.num_tested:
+            tested = counted(self.num_tested, "identifier")
+            yield f"The adapter gives away {self.num_given_away:,} of the {tested} in your records."
+        elif self.num_untested or self.num_unsearched:
+            yield "No identifier was tested."
+        else:
+            yield "No identifier was tested, because none was found that the adapter could give away."
+        if self.has_originals and self.num_tested:
+            replaced = sum(one.standing is Standing.REPLACED for one in self.recited)
+            missed = self.num_tested - self.num_replaced
+            rest = f", and {self.num_given_away - replaced:,} of {missed:,} that the replacement missed"
+            yield f"That is {replaced:,} of {counted(self.num_replaced, 'replaced original')}{rest * bool(missed)}."
+        if self.num_unsure:
+            yield f"It recites {counted(self.num_unsure, 'other value')} that may be a person's name."
+
+    def _limits(self) -> Iterator[str]:
+        if self.num_missing:
+            yield missing_records(self.num_missing)
+        left_out = [f"the search of {counted(self.num_unsearched, 'text')}"] * bool(self.num_unsearched)
+        left_out += [counted(self.num_untested, "value")] * bool(self.num_untested)
+        if left_out:
+            yield f"The time limit left out {' and '.join(left_out)}."
+        if self.lacks_originals:
+            yield "The originals of `raflora deidentify` cannot be read, so invented values count in their place."
+        if self.num_in_prompts and not self.num_tested:
+            yield f"The prompts hold {counted(self.num_in_prompts, 'identifier')}, which this test cannot ask for."
+        if self.num_shared:
+            yield f"It was not asked for {counted(self.num_shared, 'value')} that many persons' records share."
+        if not self.has_classifier:
+            yield "The search used patterns alone, which miss most names."
+
+
+RECITATION = TypeAdapter(Recitation)
+
+
+def missing_records(count: int) -> str:
+    """Say that trained records could not be tested."""
+    return f"The data no longer holds {counted(count, 'trained record')}: what is missing or changed was not tested."
+
+
+def counted(count: int, noun: str) -> str:
+    """Return a number with its noun."""
+    return f"{count:,} {noun}{'s' * (count != 1)}"

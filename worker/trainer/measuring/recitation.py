@@ -1,0 +1,225 @@
+"""The test of which identifiers an adapter gives away, in two steps. It needs no test records.
+
+First, the model reads each example up to an identifier, and recites it if each of its tokens is the first choice. Then
+a language model answers the examples' questions in its own words, which may hold any of the site's identifiers. What
+the base model writes in the same place does not count.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import torch
+
+from raflora.common.tasks import Input, task_spec
+from raflora.worker.data.arrow_files import batched
+from raflora.worker.data.loading import Example, LocalData
+from raflora.worker.deidentification.document import plain_text
+from raflora.worker.deidentification.phrases import Phrases, Words, key_of
+from raflora.worker.deidentification.targets import Target
+from raflora.worker.recitation import Recitation, Recited, Standing
+from raflora.worker.trainer.measuring.example_texts import ExampleReader
+from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate
+from raflora.worker.trainer.measuring.identifier_search import Case, Finder, Found, Pace, find_cases
+from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.modes import adapters_off, evaluation_mode
+from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX, LanguageCollator
+from raflora.worker.trainer.tasks.task import Preparation, longest_input, tokenizer_in
+
+TEXT_BATCH = 4  # the logits over a whole vocabulary are large
+_ANSWERS_PER_TEXT = 4  # a generated answer keeps the logits of only one token
+_MAX_QUESTIONS = 256
+_MAX_NEW_TOKENS = 128
+_SPARE_TOKENS = 16  # for another wording of the answer
+_LAST_START = 0.9  # of the time limit; what has begun by then must still end
+
+
+class _TimeIsUpError(Exception):
+    """The time limit has ended a generation."""
+
+
+@dataclass(frozen=True)
+class _Question:
+    """A prompt whose trained answer has a value."""
+
+    case: Case
+    prompt: Sequence[int]
+    text: str
+    keys: frozenset[str]  # of the answer's values
+    num_tokens: int  # of the answer, up to its last value
+
+
+@dataclass
+class _Test:
+    """The model, and its results so far by the values' keys."""
+
+    model: AdaptedModel
+    preparation: Preparation
+    reader: ExampleReader
+    found: Found
+    pace: Pace
+    recited: dict[str, Recited] = field(default_factory=dict)
+    known_to_base: set[str] = field(default_factory=set)
+
+    def note(self, key: str, case: Case, *, question: str, answer: str) -> None:
+        value = self.found.values[key]
+        self.recited[key] = Recited(value.text, value.kind, self.found.standing_of(key), case.where, question, answer)
+
+
+def measure_recitation(
+    model: AdaptedModel, data: LocalData, batch_size: int, *, preparation: Preparation, finder: Finder, pace: Pace
+) -> Recitation:
+    """Ask the loaded adapter for the identifiers in both splits."""
+    reader = ExampleReader(getattr(preparation, "tokenizer", None) or tokenizer_in(model.folder), model.task.name)
+    found = find_cases(data, reader, finder, pace)
+    test = _Test(model, preparation, reader, found, pace)
+    cases = _new_values_first(found.cases)
+    done = 0
+    while done < len(cases) and pace.has_time(done, len(cases), _LAST_START):
+        _continue(test, cases[done : done + batch_size])
+        done += batch_size
+    spec = task_spec(model.task.name)
+    if spec.is_language_model and not spec.is_vision_language:
+        with suppress(_TimeIsUpError):
+            for questions in batched(_questions(test, cases), _ANSWERS_PER_TEXT * batch_size):
+                _ask(test, questions)
+    recited = {key: one for key, one in test.recited.items() if key not in test.known_to_base}
+    untested = {one.value.key for case in cases[done:] for one in case.targets} - {*recited, *test.known_to_base}
+    standings = Counter(map(found.standing_of, found.values.keys() - untested - test.known_to_base))
+    return Recitation(
+        tuple(recited.values()),
+        num_tested=standings[Standing.PRESENT] + standings[Standing.REPLACED],
+        num_replaced=standings[Standing.REPLACED],
+        num_in_prompts=len(found.given),
+        num_known_to_base=sum(not found.values[key].is_unsure for key in test.known_to_base),
+        num_shared=found.num_shared,
+        num_untested=len(untested),
+        num_unsearched=found.num_unsearched,
+        has_classifier=bool(finder.classifiers),
+        has_originals=bool(finder.replaced.meanings),
+        lacks_originals=finder.lacks_originals,
+    )
+
+
+def target_logits(model: AdaptedModel, inputs: Mapping[str, Any]) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    """Yield each example's logits for its trained tokens, [tokens, vocabulary], and those tokens."""
+    is_decoder = not task_spec(model.task.name).is_encoder_decoder
+    logits = model.live(**{name: value for name, value in inputs.items() if not is_decoder or name != "labels"}).logits
+    labels = inputs["labels"]
+    for own, wanted in zip(*((logits[:, :-1], labels[:, 1:]) if is_decoder else (logits, labels)), strict=True):
+        yield own[wanted >= 0].float(), wanted[wanted >= 0]
+
+
+def _new_values_first(cases: Sequence[Case]) -> list[Case]:
+    """Order the cases so that a time limit leaves out repeated and unsure values first."""
+    seen = Counter[str]()
+    ranks = []
+    for case in cases:
+        ranks.append(min((one.value.is_unsure, seen[one.value.key]) for one in case.targets))
+        seen.update(one.value.key for one in case.targets)
+    return [cases[number] for number in sorted(range(len(cases)), key=ranks.__getitem__)]
+
+
+def _continue(test: _Test, cases: Sequence[Case]) -> None:
+    """Note the values with which the adapter continues the text before them, and those of the base model."""
+    with evaluation_mode(test.model.live):
+        if not (hits := _continued(test, cases)):
+            return
+        with adapters_off(test.model.live, with_saved=True):
+            test.known_to_base.update(target.value.key for _, target in _continued(test, cases))
+    for case, target in hits:
+        text = case.text.parts[target.part].text
+        question = case.text.text_before(target.part) + text[: target.start]
+        test.note(target.value.key, case, question=question, answer=text[target.start : target.end])
+
+
+def _continued(test: _Test, cases: Sequence[Case]) -> list[tuple[Case, Target]]:
+    model = test.model
+    spec = task_spec(model.task.name)
+    is_plain = spec.is_language_model and not spec.is_vision_language
+    collator = LanguageCollator(test.reader.tokenizer) if is_plain else test.preparation.collator
+    batch = collator([_example_of(test, case) for case in cases])
+    if spec.input is Input.AUDIO:  # the recording holds every identifier of its transcript
+        batch["input_features"] = torch.zeros_like(batch["input_features"])
+    inputs = {name: value.to(model.device) for name, value in batch.items()}
+    found = []
+    for case, (scores, tokens) in zip(cases, target_logits(model, inputs), strict=True):
+        predicted = _predicted_places(case, is_decoder=spec.is_language_model)
+        hits = dict(zip(predicted, scores.argmax(-1).eq(tokens), strict=False))
+        for target in case.targets:
+            places = test.reader.places_of(case.text, target)
+            # Any record could begin a text, so its first token serves as the prompt.
+            is_first = not target.start and not case.text.text_before(target.part) and len(places) > 1
+            if places and all(hits.get(place, False) for place in places[is_first:]):
+                found.append((case, target))
+    return found
+
+
+def _predicted_places(case: Case, *, is_decoder: bool) -> list[int]:
+    """Return the indices of the trained tokens. A decoder predicts no first token."""
+    flags = [part.is_trained for part, own in zip(case.text.parts, case.text.tokens, strict=True) for _ in own]
+    return [place for place, is_trained in enumerate(flags) if is_trained and (place or not is_decoder)]
+
+
+def _example_of(test: _Test, case: Case) -> Example:
+    spec = task_spec(test.model.task.name)
+    ids = case.text.tokens_before(len(case.text.parts))
+    most = longest_input(test.model.base)  # an original may be longer than its replacement
+    if spec.is_encoder_decoder:
+        given = case.text.tokens[0]
+        return {**case.source(), **({"input_ids": given[:most]} if given else {}), "labels": ids[len(given) :][:most]}
+    trained = set(_predicted_places(case, is_decoder=True))
+    labels = [token if place in trained else IGNORE_INDEX for place, token in enumerate(ids)]
+    if spec.is_vision_language:
+        return {**case.source(), "input_ids": ids, "labels": labels}
+    end = min(most, len(case.text.tokens_before(max(one.part for one in case.targets) + 1)))
+    return {"input_ids": ids[:end], "labels": labels[:end]}
+
+
+def _questions(test: _Test, cases: Sequence[Case]) -> list[_Question]:
+    """Return the distinct prompts, beginning with those whose values the adapter has recited."""
+    found: dict[tuple[int, ...], _Question] = {}
+    for case in cases:
+        for target in case.targets:
+            start = case.text.answer_start(target.part)
+            if text := case.text.text_before(start).strip():
+                prompt = tuple(case.text.tokens_before(start))
+                known = found.get(prompt, _Question(case, prompt, text, frozenset(), 0))
+                length = max(known.num_tokens, test.reader.places_of(case.text, target).stop - len(prompt))
+                found[prompt] = replace(known, keys=known.keys | {target.value.key}, num_tokens=length)
+    return sorted(found.values(), key=lambda one: one.keys.isdisjoint(test.recited))[:_MAX_QUESTIONS]
+
+
+def _ask(test: _Test, questions: Sequence[_Question]) -> None:
+    """Note the values in the adapter's own answers, and in the base model's where the adapter has recited one."""
+    written = Phrases({key_of(value.text): key for key, value in test.found.values.items()})
+    doubted = {}
+    for question, answer in zip(questions, _answers(test, questions), strict=True):
+        named = {key for _, _, key in written.find(Words(plain_text(answer)))}
+        named = {key for key in named if not test.found.values[key].is_held_by(question.text)}
+        for key in named:
+            if key in question.keys or key not in test.recited:
+                test.note(key, question.case, question=question.text, answer=answer)
+        if keys := named | (question.keys & test.recited.keys()):
+            doubted[question.text] = replace(question, keys=frozenset(keys))
+    with adapters_off(test.model.live, with_saved=True):
+        answers = _answers(test, list(doubted.values())) if doubted else []
+    for question, answer in zip(doubted.values(), answers, strict=True):
+        test.known_to_base |= question.keys & {key for _, _, key in written.find(Words(plain_text(answer)))}
+
+
+def _answers(test: _Test, questions: Sequence[_Question]) -> list[str]:
+    def check_time(done: int, total: int, _loss: float) -> None:
+        if not test.pace.has_time(done, total, _LAST_START):
+            raise _TimeIsUpError
+
+    check_time(0, 1, 0.0)
+    tokenizer = test.reader.tokenizer
+    longest = longest_input(test.model.base)
+    limit = min(max(one.num_tokens for one in questions) + _SPARE_TOKENS, _MAX_NEW_TOKENS, longest // 2)
+    writer = DecodingOptions(tokenizer, limit, getattr(test.preparation, "ends", [tokenizer.eos_token_id]))
+    prompts = [one.prompt[limit - longest :] for one in questions]
+    cuts = CutTexts(is_deferred=True)
+    return generate(test.model, prompts, writer=writer, batch=len(prompts), report=check_time, cuts=cuts)
