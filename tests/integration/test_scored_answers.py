@@ -150,7 +150,8 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
 async def test_answer_scores_leave_the_sites_only_in_a_sum(run, flag):
     config = await founded(run, (flag,), "rounds.num_rounds=1")
     async with serving(config):
-        sites = [await joined(run, name, "compared_prompts=0") for name in "abc"]
+        own = {"a": ("home=auto", "policy.max_new_tokens=4")} if flag == "--epsilon=8" else {}
+        sites = [await joined(run, name, "compared_prompts=0", *own.get(name, ())) for name in "abc"]
         await asyncio.gather(*map(work, sites))
         found = await summary(run)
     score = found["answer_scores"][0]
@@ -163,6 +164,8 @@ async def test_answer_scores_leave_the_sites_only_in_a_sum(run, flag):
         assert int(score["num_examples"]) == 150
         assert any(each.startswith("Test loss") and "95 % interval" in each for each in found["quality"]["more"])
     else:
+        table = await run("personalize", "a")
+        assert all(title in table for title in ("wholly right answers", "Base model", "Global adapter"))
         tests = [each for each in entries_in(sites[0].state_dir) if each.query == "test"]
         assert tests[-1].attempt > 1_000_000
         assert tests[-1].noise == pytest.approx(tests[0].noise, rel=0.05)

@@ -91,27 +91,26 @@ class CandidateEvaluator:
         )
         return with_better_personalization(outcomes, self._class_prior.outcomes if self._class_prior else ())
 
-    async def _evaluate(self, kept: Kept, path: Path) -> Evaluated:
+    def located(self, kept: Kept, path: Path) -> Evaluate:
+        """Return where the trainer finds a candidate."""
         received = self._received
+        if self.model and self._is_finished(kept):
+            return self.model.located
+        remainder = None if kept is Kept.ALONE else received.remainder
+        trains_core = self._context.trains_core
+        return Evaluate(
+            str(path), received.lora_rank, received.scaling, DTYPE, remainder=remainder, trains_core=trains_core
+        )
+
+    async def _evaluate(self, kept: Kept, path: Path) -> Evaluated:
         context = self._context
         plan = EvaluationPlan() if context.past.is_of_own_code else context.past.evaluation
         # The federation's limit bounds the cost of generating or ranking answers.
         limit = MAX_RECORDS if plan.method == LOSS else min(plan.max_examples or MAX_RECORDS, MAX_RECORDS)
         most_tokens = min(plan.max_new_tokens, context.config.policy.max_new_tokens)
-        order = Evaluate(
-            slice_path=str(path),
-            lora_rank=received.lora_rank,
-            scaling=received.scaling,
-            wire_dtype=DTYPE,
-            plan=replace(plan, max_examples=limit, max_new_tokens=most_tokens),
-            remainder=None if kept is Kept.ALONE else received.remainder,
-            by_record=True,
-            trains_core=context.trains_core,
-        )
-        if self.model and self._is_finished(kept):
-            order = replace(self.model.located, plan=order.plan, by_record=True)
+        plan = replace(plan, max_examples=limit, max_new_tokens=most_tokens)
         async with context.trainer.turn("home"):
-            return await context.trainer.evaluate(order, _ignore)
+            return await context.trainer.evaluate(replace(self.located(kept, path), plan=plan, by_record=True), _ignore)
 
 
 def custom_script_outcomes(found: Mapping[Kept, Evaluated]) -> Outcomes:

@@ -21,6 +21,7 @@ from raflora.common.lora.core_matrix import as_lora, from_lora
 from raflora.common.lora.remainder import Remainder
 from raflora.common.reports.retention import Retention
 from raflora.common.system.durable import write_durably
+from raflora.common.tasks import task_spec
 from raflora.worker.agent.final_adapter import read_result
 from raflora.worker.agent.personalization.class_prior import with_class_prior
 from raflora.worker.agent.personalization.context import PersonalizationContext
@@ -31,10 +32,13 @@ from raflora.worker.agent.personalization.data_digest import (
 )
 from raflora.worker.agent.personalization.evaluation import CandidateEvaluator
 from raflora.worker.agent.personalization.export import HOME, ExportContents, with_remainder, write_personalized
-from raflora.worker.agent.personalization.gain import Gain, ModelScore
+from raflora.worker.agent.personalization.gain import BASE, Gain, ModelScore
 from raflora.worker.agent.personalization.history import TrainingHistory, absolute_data, held_out, is_same_split
 from raflora.worker.agent.personalization.kept_model import KeptModel, stored_for_trainer
 from raflora.worker.agent.personalization.local_only.baseline_search import best_baseline
+from raflora.worker.agent.personalization.local_pass.candidates import score_part
+from raflora.worker.agent.personalization.local_pass.plan import Choice
+from raflora.worker.agent.personalization.local_pass.report import WARM_START, gain_of
 from raflora.worker.agent.personalization.local_pass.run import LocalPass
 from raflora.worker.agent.personalization.messages import (
     first_sentence,
@@ -44,7 +48,14 @@ from raflora.worker.agent.personalization.messages import (
 )
 from raflora.worker.agent.personalization.progress import ProgressReporter
 from raflora.worker.agent.personalization.retention import check_retention
-from raflora.worker.agent.personalization.selection import FEW_RECORDS, Outcomes, Personalization, choose, share
+from raflora.worker.agent.personalization.selection import (
+    FEW_RECORDS,
+    Outcomes,
+    Personalization,
+    choose,
+    share,
+    too_few_to_compare,
+)
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.site_model import (
     GAIN_FILE,
@@ -56,7 +67,7 @@ from raflora.worker.agent.personalization.site_model import (
 )
 from raflora.worker.agent.personalization.training import CandidateTraining
 from raflora.worker.config import DataConfig, WorkerConfig
-from raflora.worker.trainer_protocol import CheckRetention, Evaluate
+from raflora.worker.trainer_protocol import LOSS, TEST, CheckRetention, Evaluate
 
 _KEPT = "kept.safetensors"
 _CLASS_PRIOR = "class-prior.safetensors"
@@ -172,9 +183,31 @@ async def _fine_tune(bench: PersonalizationContext, handed: Evaluate, run_dir: P
         paths = await personalization.made_before(together) or await _make(personalization, together, received)
         if Kept.ALONE in paths:
             paths = {**paths, Kept.ALONE: await best_baseline(personalization, paths[Kept.ALONE])}
+        gain = _gain(evaluator.outcomes)
+        if _reports_answers(bench):
+            gain = await _with_scored_answers(personalization, paths, gain)
     finally:
         progress.end()
-    return await asyncio.to_thread(_export, personalization, paths, _gain(evaluator.outcomes))
+    return await asyncio.to_thread(_export, personalization, paths, gain)
+
+
+def _reports_answers(context: PersonalizationContext) -> bool:
+    """Return whether this is a language model of a private federation, with enough test records for a table."""
+    order = context.past.federation.load.order
+    is_by_loss = context.past.evaluation.method == LOSS and not context.past.settings.trainer.script
+    has_records = context.loaded.num_test_examples > too_few_to_compare(has_local_pass=True)
+    return order.has_noised_sums and task_spec(order.task).writes_answers and is_by_loss and has_records
+
+
+async def _with_scored_answers(personalization: CandidateTraining, paths: Mapping[Kept, Path], gain: Gain) -> Gain:
+    """Report the chosen adapter as after a local pass: by each model's generated answers."""
+    context = personalization.bench
+    located: dict[str, Evaluate] = {kept: personalization.judge.located(kept, path) for kept, path in paths.items()}
+    located[BASE] = replace(located[Kept.TOGETHER], is_base=True)
+    scores = {name: await score_part(context, each, TEST) for name, each in located.items()}
+    notes = [WARM_START] if context.past.federation.is_warm and Kept.ALONE in scores else []
+    scored = gain_of(Choice(gain.kept), scores, context.loaded.num_test_examples, notes)
+    return replace(scored, personalization=gain.personalization)
 
 
 def _write_class_prior(context: PersonalizationContext, received: Adapter, path: Path) -> Path | None:

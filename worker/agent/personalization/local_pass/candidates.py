@@ -84,17 +84,6 @@ class Candidates:
         frozen = await asyncio.to_thread(self._write, f"{name}-frozen", Adapter(candidate.remainder, {}))
         return replace(located, remainder=RemainderFile(frozen, candidate.rank, is_exact=True))
 
-    async def score(self, located: Evaluate, part: str) -> Evaluated:
-        """Score a candidate on each validation or test record."""
-        context = self.context
-        plan = context.past.evaluation
-        allowed = context.config.policy.max_new_tokens
-        plan = replace(
-            plan, max_examples=MAX_SCORED_RECORDS, max_new_tokens=min(plan.max_new_tokens or allowed, allowed)
-        )
-        async with context.trainer.turn("home"):
-            return await context.trainer.evaluate(replace(located, plan=plan, part=part), lambda _: None)
-
     def delete_stored(self) -> None:
         """Delete what `store` has written. The updates stay, to be scored on other records."""
         shutil.rmtree(self.folder / "loaded", ignore_errors=True)
@@ -108,3 +97,12 @@ class Candidates:
         with durable_file(path) as file:
             file.writelines(encoded_pieces(adapter))
         return str(path)
+
+
+async def score_part(context: PersonalizationContext, located: Evaluate, part: str) -> Evaluated:
+    """Score a candidate on each validation or test record."""
+    plan = context.past.evaluation
+    allowed = context.config.policy.max_new_tokens
+    plan = replace(plan, max_examples=MAX_SCORED_RECORDS, max_new_tokens=min(plan.max_new_tokens or allowed, allowed))
+    async with context.trainer.turn("home"):
+        return await context.trainer.evaluate(replace(located, plan=plan, part=part), lambda _: None)

@@ -22,7 +22,7 @@ from raflora.worker.agent.personalization.gain import BASE, TITLES, Gain
 from raflora.worker.agent.personalization.initialization import strongest_first
 from raflora.worker.agent.personalization.kept_model import KeptModel
 from raflora.worker.agent.personalization.local_pass import report
-from raflora.worker.agent.personalization.local_pass.candidates import Candidates
+from raflora.worker.agent.personalization.local_pass.candidates import Candidates, score_part
 from raflora.worker.agent.personalization.local_pass.plan import (
     FRACTIONS,
     Choice,
@@ -107,7 +107,7 @@ class LocalPass:
         if self._compares:
             for name, located in self._located.items():
                 self._progress.answer(f"Scoring model {len(scores) + 1} of {len(self._located)} on the test records.")
-                scores[name] = await self._candidates.score(located, TEST)
+                scores[name] = await score_part(self._context, located, TEST)
             choice = reconsidered(choice, len(self._losses[0.0]), {name: each.losses for name, each in scores.items()})
         choice = Choice(self._model.kept) if self._model else choice
         gain = report.gain_of(choice, scores, self._context.loaded.num_test_examples, self._notes)
@@ -146,7 +146,7 @@ class LocalPass:
         has_new_records = not past.plans or has_changed_after(self._context.work, past.last_round)
         if has_new_records or self._candidates.is_trained(Kept.HOME, stage):
             return stage
-        accuracy = (await self._candidates.score(self._received, TRAINED)).metrics[TOKEN_ACCURACY]
+        accuracy = (await score_part(self._context, self._received, TRAINED)).metrics[TOKEN_ACCURACY]
         if (needed := for_what_is_left(stage, accuracy)) is None:
             self._notes = [
                 report.NOTHING_LEFT.format(accuracy),
@@ -237,7 +237,7 @@ class LocalPass:
         return self._located[name]
 
     async def _validation_losses(self, located: Evaluate) -> Sequence[float]:
-        return (await self._candidates.score(located, VALIDATION if self._compares else UNDIVIDED)).losses
+        return (await score_part(self._context, located, VALIDATION if self._compares else UNDIVIDED)).losses
 
     def _export(self, kept: Kept, sentence: str) -> None:
         context = self._context
