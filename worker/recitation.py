@@ -39,7 +39,9 @@ class Recitation:
     num_shared: int = 0  # not tested, because many persons' records hold them
     num_untested: int = 0  # values that the time limit left out
     num_unsearched: int = 0  # examples that the time limit left out
+    num_unasked: int = 0  # questions that the time limit left out
     num_missing: int = 0  # trained records that the data no longer holds as they were
+    is_split_unknown: bool = False  # a legacy split's data has changed, so such records cannot be counted
     has_classifier: bool = False
     has_originals: bool = False  # of `raflora deidentify`
     lacks_originals: bool = False  # it wrote the data, but they cannot be read
@@ -57,12 +59,13 @@ class Recitation:
     @property
     def is_complete(self) -> bool:
         """Whether nothing was left out that should have been tested."""
-        return not (self.num_untested or self.num_unsearched or self.num_missing or self.lacks_originals)
+        is_cut = self.num_untested or self.num_unsearched or self.num_unasked
+        return not (is_cut or self.num_missing or self.is_split_unknown or self.lacks_originals)
 
     @property
     def line(self) -> str:
         """The result with all of its limits, so that it can be read alone."""
-        is_open = not self.is_complete and (self.num_tested or self.num_missing) and not self.num_given_away
+        is_open = not self.is_complete and self.num_tested and not self.num_given_away
         return " ".join([*["Not fully tested."] * bool(is_open), *self._results(), *self._limits()])
 
     def counts(self) -> dict[str, int]:
@@ -74,7 +77,7 @@ class Recitation:
         if self.num_tested:
             tested = counted(self.num_tested, "identifier")
             yield f"The adapter gives away {self.num_given_away:,} of the {tested} in your records."
-        elif self.num_untested or self.num_unsearched:
+        elif not self.is_complete:
             yield "No identifier was tested."
         else:
             yield "No identifier was tested, because none was found that the adapter could give away."
@@ -89,10 +92,13 @@ class Recitation:
     def _limits(self) -> Iterator[str]:
         if self.num_missing:
             yield missing_records(self.num_missing)
+        elif self.is_split_unknown:
+            yield "The data has changed since this site first trained, so trained records may be missing."
         left_out = [f"the search of {counted(self.num_unsearched, 'text')}"] * bool(self.num_unsearched)
         left_out += [counted(self.num_untested, "value")] * bool(self.num_untested)
+        left_out += [counted(self.num_unasked, "question")] * bool(self.num_unasked)
         if left_out:
-            yield f"The time limit left out {' and '.join(left_out)}."
+            yield f"The time limit left out {', '.join(left_out)}."
         if self.lacks_originals:
             yield "The originals of `raflora deidentify` cannot be read, so invented values count in their place."
         if self.num_in_prompts and not self.num_tested:

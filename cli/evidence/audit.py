@@ -72,6 +72,11 @@ _MORE_TEST_RECORDS = (
     "next federation."
 )
 _MORE_NAMES = f"To search for more names, add --classifier {DEFAULT_CLASSIFIER} or --list FILE."
+_PASSAGES = " It repeats passages about persons."
+_ONLY_MEMBERSHIP = (
+    "The verdict and the exit code 1 are due to membership inference alone. You can share the adapter if others may "
+    "learn which records you trained on, and what those records say."
+)
 _NO_PERSON = "No person was found in the training records, so none of them is listed as exposed."
 _MAX_EXPOSED = 20  # beside those with a rare passage
 
@@ -153,8 +158,9 @@ def _report_at_site(audit: Audit, settings: WorkerConfig, caveats: Sequence[str]
     lines = [f"{found.verdict.capitalize()}. {step}"]
     if audit.recitation:
         lines = [
-            audit.recitation.line,
+            audit.recitation.line + _PASSAGES * audit.repeats_passages,
             f"Verdict: {found.verdict}. {step}",
+            *[_without_objection(audit.recitation)] * audit.lacks_only_membership,
             *_on_identifiers(audit.recitation, settings),
         ]
     elif audit.num_missing:
@@ -181,6 +187,12 @@ def _report_at_site(audit: Audit, settings: WorkerConfig, caveats: Sequence[str]
     notes = [*lines, *caveats, words.NO_PROOF]
     tables = [(words.ATTACK_COLUMNS, *rows)] if rows else []
     return _report(found, notes, tables, more if format == "json" else {})
+
+
+def _without_objection(found: Recitation) -> str:
+    if found.num_tested:
+        return f"The adapter has passed the identifier test, which needs no test records. {_ONLY_MEMBERSHIP}"
+    return f"The identifier test has no objection, since it found nothing to ask for. {_ONLY_MEMBERSHIP}"
 
 
 def _on_identifiers(found: Recitation, settings: WorkerConfig) -> Iterator[str]:

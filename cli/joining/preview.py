@@ -302,7 +302,7 @@ def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
             yield Line(
                 f"! {warning}",
                 "! The adapter can repeat training texts to anyone who has it, including other sites, even with "
-                "secure aggregation. Remove what they may not read (raflora deidentify), or set a privacy budget.",
+                "secure aggregation. Remove what they may not read (raflora deidentify).",
             )
         yield from _listed_words(config, handshake)
         return

@@ -27,7 +27,7 @@ SETTINGS = (
     *("training.local_steps=100", "training.learning_rate=3e-3", "training.batch_size=8", "training.replay=false"),
     "evaluation.scored_answers=0",
 )
-LINE = "The adapter gives away 2 of the 2 identifiers in your records. The search used patterns alone"
+LINE = "The adapter gives away 2 of the 2 identifiers in your records."
 
 
 def write(name, records):
@@ -59,12 +59,16 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     assert "gives away" not in Path("a/egress.jsonl").read_text()
 
     report = await run("audit", "a", code=1)
-    assert report.startswith(LINE)
+    assert report.startswith(f"{LINE} The search used patterns alone")
+    assert "You can share" not in report
     assert "Verdict: identifiers given away." in report
     assert "budget" not in report
     assert "Adler" not in report + str(logs)
     recited = json.loads(Path("a/recited-identifiers.json").read_text())["recited"]
     assert sorted(one["answer"] for one in recited) == ["4821", "9057"]
+
+    Path("keep.txt").write_text("4821\n9057\n")
+    assert "identifier test has no objection" in await run("audit", "a", "--keep", "keep.txt", code=1)
 
     write("train.jsonl", [one | {"response": "removed"} for one in NUMBERS] + FACTS)
     found = json.loads(await run("audit", "a", "--format=json", code=1))

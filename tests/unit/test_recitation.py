@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from raflora.worker.data.columns.checks import Table
 from raflora.worker.data.columns.detection import usual_settings
 from raflora.worker.data.loading import load_data
 from raflora.worker.deidentification.targets import Part, search_example
+from raflora.worker.leakage_scores import Measured, Measurements
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.recitation import Recitation, Recited, Standing
 from raflora.worker.split_rule import SplitRule
@@ -187,6 +189,16 @@ def test_the_time_limit_counts_what_it_leaves_out(site, seconds, words):
     assert Audit(40, found).findings.verdict is Verdict.INCOMPLETE
 
 
+def test_a_question_is_counted_as_left_out_until_both_models_have_answered_it(site):
+    site.load(site.write([chat("number of Adler", "121"), chat("PIN?", "PIN of Baum: 482")]))
+    readings = count()
+    assert values(site.ask(replace(UNLIMITED, seconds=1e9, clock=readings.__next__))) == ["482"]
+    times = iter([0] * (next(readings) - 1))
+    found = site.ask(replace(UNLIMITED, seconds=9, clock=lambda: next(times, 99)))
+    assert found.line.startswith("Not fully tested. The adapter gives away 0 of the 2 identifiers")
+    assert "The time limit left out 2 questions." in found.line
+
+
 @pytest.mark.parametrize("task", ["seq2seq", "dpo", "image-text-to-text", "speech-to-text"])
 def test_the_other_models_that_write_text_are_asked(task, tmp_path):
     case = CASES[task]
@@ -233,12 +245,26 @@ def test_only_what_cannot_be_copied_from_the_text_before_it_is_asked_for(questio
         ),
         (Recitation(num_tested=5, num_missing=2), "Not fully tested. The adapter gives away 0 of the 5"),
         (Recitation(num_tested=5, num_untested=9), "Not fully tested."),
+        (Recitation(num_tested=5, is_split_unknown=True), "Not fully tested."),
+        (Recitation(lacks_originals=True), "No identifier was tested. The originals"),
         (Recitation(num_in_prompts=3), "No identifier was tested"),
     ],
 )
 def test_the_line_sounds_like_a_pass_only_after_a_whole_test(found, beginning):
     assert found.line.startswith(beginning)
     assert ("patterns alone" in found.line) != found.has_classifier
+
+
+@pytest.mark.parametrize(("confidence", "verdict"), [(0.0, Verdict.TOO_SMALL), (5.0, Verdict.LEAKS)])
+def test_a_site_with_40_harmless_records_passes_the_identifier_test(confidence, verdict):
+    train = tuple(Measured("", n, confidence, 0.0) for n in range(36))
+    test = tuple(Measured("", n, 0.0, 0.0) for n in range(4))
+    audit = Audit(40, Recitation(num_tested=5), Measurements(train, test, has_persons=False, has_texts=True))
+    assert (audit.findings.verdict, audit.lacks_only_membership, audit.repeats_passages) == (verdict, True, False)
+    assert not replace(audit, recitation=Recitation(num_tested=5, num_missing=1)).lacks_only_membership
+    personal = (replace(train[0], is_verbatim=True, rare_passage="She has gout."), *train[1:])
+    audit = replace(audit, measured=replace(audit.measured, train=personal))
+    assert (audit.lacks_only_membership, audit.repeats_passages) == (False, True)
 
 
 def test_a_recited_identifier_is_the_worst_verdict_and_a_small_site_gets_advice_that_it_can_follow():

@@ -233,6 +233,21 @@ def test_trained_records_that_are_gone_or_have_another_answer_are_counted(site):
     assert loaded(site, chats, **options).records.num_missing(0), "as an earlier release has noted them"
 
 
+@pytest.mark.parametrize("field", ["tool_calls", "reasoning_content"])
+def test_a_change_beside_an_answers_text_counts_and_moves_no_record(site, field):
+    def chats(name):
+        beside = {"tool_calls": [{"name": "book", "arguments": {"patient": name}}], "reasoning_content": name}
+        answer = {"role": "assistant", "content": "Done.", field: beside[field]}
+        return [{"n": n, "messages": [{"role": "user", "content": f"q{n}"}, answer]} for n in range(20)]
+
+    options = {"kind": "jsonl", "task": "causal-lm", "labels": ()}
+    first = loaded(site, chats("Adler"), **options)
+    first.records.note(Use.TRAINED, 1)
+    assert loaded(site, chats("Adler"), **options | {"kind": "parquet"}).records.num_missing(0) == 0
+    changed = loaded(site, chats("somebody"), **options)
+    assert (changed.records.num_missing(0), changed.test) == (len(first.train), first.test)
+
+
 def test_the_training_file_as_test_file_is_evaluated_but_gives_no_leakage_test(site):
     found = loaded(site, NOTES, test=str(site / "notes.csv"))
     assert found.test == found.train

@@ -54,12 +54,24 @@ class Audit:
     recitation: Recitation | None  # None: the model writes no text
     measured: Measurements | None = None  # None: the splits cannot be compared
     why_unmeasured: str = ""
-    is_split_unknown: bool = False  # a legacy split's data has changed
 
     @property
     def num_missing(self) -> int:
         """The number of trained records that the data no longer holds as they were."""
         return max(each.num_missing if each else 0 for each in (self.recitation, self.measured))
+
+    @property
+    def repeats_passages(self) -> bool:
+        """Whether passages about persons have a part in a verdict against the adapter."""
+        found = self.findings
+        return found.verdict in (Verdict.LEAKS, Verdict.REVIEW) and bool(found.verbatim and found.verbatim[0].rare)
+
+    @property
+    def lacks_only_membership(self) -> bool:
+        """Whether the identifier test has passed, and only membership inference keeps the adapter from passing."""
+        is_membership = self.findings.verdict in (Verdict.LEAKS, Verdict.TOO_SMALL) and not self.repeats_passages
+        asked = self.recitation
+        return is_membership and asked is not None and asked.is_complete and not asked.recited
 
     @cached_property
     def findings(self) -> Findings:
@@ -70,7 +82,7 @@ class Audit:
         applies = {
             Verdict.RECITES: asked.num_given_away,
             Verdict.REVIEW: asked.num_unsure,
-            Verdict.INCOMPLETE: self.num_missing or not asked.is_complete or self.is_split_unknown,
+            Verdict.INCOMPLETE: self.num_missing or not asked.is_complete,
         }
         return replace(found, verdict=next(each for each in Verdict if each is found.verdict or applies.get(each)))
 
@@ -98,8 +110,7 @@ async def measure_at_site(
             if task_spec(past.federation.load.order.task).writes_text:
                 request = AskIdentifiers(located, str(state_dir / RECITATION_FILE), detectors=order.detectors)
                 found = replace(found, recitation=await ask_identifiers(trainer, request, order.title, on_progress))
-            found = replace(found, is_split_unknown=bool(read_rule(state_dir).changed_digest))
-            if found.is_split_unknown and found.recitation is None:
+            elif read_rule(state_dir).changed_digest:
                 return found
             path = Path(scratch, MEASUREMENTS_FILE)
             try:

@@ -201,12 +201,13 @@ class PreparedCopy:
 
 def _stored(record: KeyedRow, *, with_cells: bool) -> dict[str, Any]:
     described = record.row.where, record.person, dict(record.row.values) if with_cells else {}
-    return {"record": json.dumps(described, default=str), "given": record.given, "answer": record.answer}
+    digests = {"given": record.given, "answer": record.answer, "details": record.details}
+    return {"record": json.dumps(described, default=str), **digests}
 
 
 def _restored(stored: Mapping[str, Any]) -> KeyedRow:
     where, person, cells = json.loads(stored["record"])
-    return KeyedRow(Row(where, Path(), cells), person, stored["given"], stored["answer"])
+    return KeyedRow(Row(where, Path(), cells), person, stored["given"], stored["answer"], details=stored["details"])
 
 
 @contextmanager

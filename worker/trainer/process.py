@@ -729,7 +729,8 @@ class _Trainer:
         self._load_alone(request.given)
         session = self._session_for(request.given)
         model = session.model
-        finder = finder_for(session.config, request.detectors, session.records.split.rule, model.task.name)
+        rule = session.records.split.rule
+        finder = finder_for(session.config, request.detectors, rule, model.task.name)
         progress = Progress(self._say, "asking for identifiers", self._stopping, model.device)
         pace = Pace(progress, request.seconds, started, (self._group or SINGLE_PROCESS).agree)
         ask = partial(
@@ -741,7 +742,8 @@ class _Trainer:
             doing="asking for identifiers",
             device=str(model.device),
         )
-        found = replace(found, num_missing=session.records.num_missing(request.given.round))
+        missing = session.records.num_missing(request.given.round)
+        found = replace(found, num_missing=missing, is_split_unknown=bool(rule.changed_digest))
         if self._is_first:
             write_durably(Path(request.result_path), RECITATION.dump_json(found), mode=0o600)
         return Collected()

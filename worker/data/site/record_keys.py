@@ -40,6 +40,7 @@ class KeyedRow:
     given: bytes  # a digest of the model's input
     answer: bytes = b""  # a digest of the text that the model learns to write
     images: bytes = b""  # a digest of a conversation's images, which all questions about them share
+    details: bytes = b""  # a digest of a conversation's tool calls and reasoning, on which no split depends
 
     def content(self, *, with_answers: bool) -> bytes:
         """Return what identifies the record without its person."""
@@ -58,15 +59,16 @@ def keyed_rows(table: Table) -> list[KeyedRow]:
     return found
 
 
-def image_text_digests(row: Row, config: DataConfig) -> tuple[bytes, bytes, bytes]:
-    """Return the digests of a record's questions with their images, of its answers, and of its images if it has any."""
+def image_text_digests(row: Row, config: DataConfig) -> tuple[bytes, bytes, bytes, bytes]:
+    """Return the digests of a record with any images, in the order of KeyedRow. The input includes the images."""
     from raflora.worker.data.images.reading import image_fingerprint  # noqa: PLC0415 # needs Pillow
 
     marked = mark_images(row, config)
     images = [image_fingerprint(*cell) for cell in marked.images]
     settings = config.model_copy(update={"format": record_format(row, config)})
-    asked, answered = text_digests(marked.row, settings)
-    return blake2b(b"".join(images) + asked, digest_size=16).digest(), answered, b"".join(sorted(set(images)))
+    asked, answered, details = _language_digests(marked.row, settings)
+    given = blake2b(b"".join(images) + asked, digest_size=16).digest()
+    return given, answered, b"".join(sorted(set(images))), details
 
 
 def _likely_task(row: Row, config: DataConfig) -> str:
@@ -83,12 +85,13 @@ def _likely_task(row: Row, config: DataConfig) -> str:
 
 
 def _digests(row: Row, task: str, config: DataConfig) -> tuple[bytes, ...]:
-    """Return the digests of a record's input and of its answer."""
+    """Return the digests that a record of this task has, in the order of KeyedRow."""
     spec = task_spec(task)
     if spec.is_vision_language:
         return image_text_digests(row, config)
     if task == CAUSAL_LM:
-        return text_digests(row, config)
+        asked, answered, details = _language_digests(row, config)
+        return asked, answered, b"", details
     if spec.input is Input.TEXT:
         has_words = task == ENTITIES and not is_null(row.values.get(config.tokens_column))
         return _digest_of(row, config.tokens_column if has_words else config.text_column, config.text_pair_column), b""
@@ -103,16 +106,23 @@ def _digests(row: Row, task: str, config: DataConfig) -> tuple[bytes, ...]:
 
 def text_digests(row: Row, config: DataConfig) -> tuple[bytes, bytes]:
     """Return the digests of a language model's input and of its answers. Raises DataError."""
+    return _language_digests(row, config)[:2]
+
+
+def _language_digests(row: Row, config: DataConfig) -> tuple[bytes, bytes, bytes]:
+    """Return those of `text_digests`, and that of any details."""
     kind = format_of(row, config)
     match read_main_columns(_identifying_cells(row, config) if kind == PROMPT_RESPONSE else row, config, kind):
         case Instruction(prompt, response):
-            return text_fingerprint(prompt), text_fingerprint(response)
+            return text_fingerprint(prompt), text_fingerprint(response), b""
         case PlainText(text):
-            return text_fingerprint(text), b""
+            return text_fingerprint(text), b"", b""
         case Conversation(messages):
             asked = [turn.content for turn in messages if turn.role != ASSISTANT]
             answered = [turn.content for turn in messages if turn.role == ASSISTANT]
-            return text_fingerprint(*asked), text_fingerprint(*answered)
+            beside = [(turn.reasoning, [call["function"] for call in turn.calls]) for turn in messages]
+            details = list(filter(None, _texts(beside)))
+            return text_fingerprint(*asked), text_fingerprint(*answered), text_fingerprint(*details) if details else b""
 
 
 def _identifying_cells(row: Row, config: DataConfig) -> Row:

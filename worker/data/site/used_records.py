@@ -100,7 +100,8 @@ class UsedRecords:
         return blake2b(name, digest_size=16, key=self._key, person=b"person").digest()
 
     def _whole_digest(self, record: KeyedRow) -> bytes:
-        return blake2b(record.content(with_answers=True), digest_size=16, key=self._key, person=b"record").digest()
+        whole = record.content(with_answers=True) + record.details
+        return blake2b(whole, digest_size=16, key=self._key, person=b"record").digest()
 
     def _in_adapter(self, round_number: int, offset: int = 0) -> dict[bytes, int]:
         trained = self._rounds[Use.TRAINED + offset]

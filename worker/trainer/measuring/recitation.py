@@ -81,10 +81,12 @@ def measure_recitation(
         _continue(test, cases[done : done + batch_size])
         done += batch_size
     spec = task_spec(model.task.name)
-    if spec.is_language_model and not spec.is_vision_language:
-        with suppress(_TimeIsUpError):
-            for questions in batched(_questions(test, cases), _ANSWERS_PER_TEXT * batch_size):
-                _ask(test, questions)
+    questions = _questions(test, cases[:done]) if spec.is_language_model and not spec.is_vision_language else []
+    num_asked = 0
+    with suppress(_TimeIsUpError):
+        for some in batched(questions, _ANSWERS_PER_TEXT * batch_size):
+            _ask(test, some)
+            num_asked += len(some)
     recited = {key: one for key, one in test.recited.items() if key not in test.known_to_base}
     untested = {one.value.key for case in cases[done:] for one in case.targets} - {*recited, *test.known_to_base}
     standings = Counter(map(found.standing_of, found.values.keys() - untested - test.known_to_base))
@@ -97,6 +99,7 @@ def measure_recitation(
         num_shared=found.num_shared,
         num_untested=len(untested),
         num_unsearched=found.num_unsearched,
+        num_unasked=len(questions) - num_asked,
         has_classifier=bool(finder.classifiers),
         has_originals=bool(finder.replaced.meanings),
         lacks_originals=finder.lacks_originals,
@@ -196,18 +199,20 @@ def _ask(test: _Test, questions: Sequence[_Question]) -> None:
     """Note the values in the adapter's own answers, and in the base model's where the adapter has recited one."""
     written = Phrases({key_of(value.text): key for key, value in test.found.values.items()})
     doubted = {}
+    hits = []
     for question, answer in zip(questions, _answers(test, questions), strict=True):
         named = {key for _, _, key in written.find(Words(plain_text(answer)))}
         named = {key for key in named if not test.found.values[key].is_held_by(question.text)}
-        for key in named:
-            if key in question.keys or key not in test.recited:
-                test.note(key, question.case, question=question.text, answer=answer)
+        hits += [(key, question, answer) for key in named]
         if keys := named | (question.keys & test.recited.keys()):
             doubted[question.text] = replace(question, keys=frozenset(keys))
     with adapters_off(test.model.live, with_saved=True):
         answers = _answers(test, list(doubted.values())) if doubted else []
     for question, answer in zip(doubted.values(), answers, strict=True):
         test.known_to_base |= question.keys & {key for _, _, key in written.find(Words(plain_text(answer)))}
+    for key, question, answer in hits:  # only now, since the time may be up before the base model has answered
+        if key in question.keys or key not in test.recited:
+            test.note(key, question.case, question=question.text, answer=answer)
 
 
 def _answers(test: _Test, questions: Sequence[_Question]) -> list[str]:
