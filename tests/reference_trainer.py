@@ -66,6 +66,9 @@ def main():
                 answer = Collected()
             case Evaluate():
                 answer = _evaluated(folder.name, request) if spec.tensors else _evaluated_texts(folder.name, request)
+            case _ if type(request).__name__ == "AskIdentifiers":  # which earlier releases cannot import
+                Path(request.result_path).write_text("{}")
+                answer = Collected()
             case _:
                 continue
         sys.stdout.buffer.write(to_line(answer))

@@ -86,4 +86,4 @@ def test_plan_states_the_rate_and_counts_the_drift_files_of_few_records(tmp_path
     file = init(tmp_path, *flags)
     assert main(["plan", str(file), "--model", str(tmp_path), "--sites", "8x9", f"--examples={records}"]) == 0
     said = " ".join(capsys.readouterr().out.split())
-    assert [words in said for words in ("initial learning rate of 0.001", "drift files")] == [is_sized] * 2, said
+    assert [words in said for words in ("learning rate of 0.001", "drift files")] == [is_sized] * 2, said

@@ -145,7 +145,7 @@ def test_loading_reports_what_the_coordinator_needs(trainer: TrainerProcess, loa
         "vit.layers.0.attention.q_proj",
         "vit.layers.0.attention.v_proj",
     ]
-    assert (loaded[0].num_examples, loaded[0].num_test_examples) == (19, 1)  # one of twenty is held out
+    assert (loaded[0].num_examples, loaded[0].num_test_examples) == (18, 2)  # a tenth is held out
     assert loaded[0].device == "cpu"
     assert loaded[0].memory_bytes > 1 << 28
     assert len(loaded[0].base_model_digest) == 64
@@ -157,7 +157,7 @@ def test_a_round_writes_an_update_of_its_rank_with_changed_values(
     for rank in (RANK, 2):
         answer = trainer.ask(trainer.train(rank))
         assert isinstance(answer, Trained)
-        assert (answer.num_examples, set(answer.metrics)) == (19, {"train_loss", "micro_batch"})
+        assert (answer.num_examples, set(answer.metrics)) == (18, {"train_loss", "micro_batch"})
         assert update_of(trainer, loaded, rank).rank == rank
         assert (trainer.folder / "update").read_bytes() != (trainer.folder / f"slice-{rank}").read_bytes()
 
@@ -193,7 +193,7 @@ def test_an_update_is_encoded_in_the_requested_dtype(trainer: TrainerProcess, lo
 def test_an_evaluation_answers_with_its_measurements(trainer: TrainerProcess) -> None:
     answer = trainer.ask(trainer.evaluate())
     assert isinstance(answer, Evaluated)
-    assert (answer.num_examples, set(answer.metrics)) == (1, {"accuracy", "eval_loss"})
+    assert (answer.num_examples, set(answer.metrics)) == (2, {"accuracy", "eval_loss"})
 
 
 def test_progress_is_reported_from_the_first_step_to_the_last(trainer: TrainerProcess) -> None:
@@ -224,7 +224,7 @@ def test_a_stopped_training_that_keeps_its_steps_can_resume(trainer: TrainerProc
 def test_an_evaluation_can_report_a_score_for_each_record(trainer: TrainerProcess) -> None:
     evaluated = trainer.ask(dataclasses.replace(trainer.evaluate(), by_record=True))
     assert isinstance(evaluated, Evaluated)
-    assert len(evaluated.outcomes) == evaluated.num_examples == 1
+    assert len(evaluated.outcomes) == evaluated.num_examples == 2
     assert evaluated.metrics["accuracy"] == sum(evaluated.outcomes) / evaluated.num_examples
     assert evaluated.num_classes in (1, 2)
 

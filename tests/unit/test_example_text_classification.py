@@ -62,4 +62,4 @@ def test_a_worker_loads_the_model_and_data_from_the_two_settings_files(tmp_path:
     assert [name.rpartition(".")[2] for name, *_ in answer.modules] == ["query", "value"]
     assert all(name.startswith("bert.encoder.layer.0.attention.") for name, *_ in answer.modules)
     assert {name.partition(".")[0] for name, _ in answer.tensors} == {"classifier"}
-    assert answer.num_examples == 23  # seven of thirty are held out
+    assert answer.num_examples == 20  # a third is held out
