@@ -106,7 +106,7 @@ class Recitation:
         if self.num_shared:
             yield f"It was not asked for {counted(self.num_shared, 'value')} that many persons' records share."
         if not self.has_classifier:
-            yield "The search used patterns alone, which miss most names."
+            yield "The search used patterns alone, which miss most names and some numbers."
 
 
 RECITATION = TypeAdapter(Recitation)

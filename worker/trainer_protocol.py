@@ -164,6 +164,15 @@ class Evaluate:
 
 
 @dataclass(frozen=True)
+class Detectors:
+    """What searches a site's records besides the patterns, as in `raflora deidentify`."""
+
+    classifiers: Sequence[str] = ()  # folders or Hub IDs
+    listed: Sequence[str] = ()  # the files with known identifiers
+    kept: Sequence[str] = ()  # the files with values that are none
+
+
+@dataclass(frozen=True)
 class Collect:
     """Request: write the head statistics, a noised sum's exact values, or the measurements of a leakage test."""
 
@@ -173,6 +182,7 @@ class Collect:
     query: str = ""  # "leakage", or a noised sum, whose whitening is in `statistics_path`.whitening; empty: statistics
     per_person: bool = False  # as in Privacy
     checkpoint_dir: str = ""  # as in Train
+    detectors: Detectors = Detectors()  # for "leakage", whose lists say which records are about a person
 
 
 @dataclass(frozen=True)
@@ -192,15 +202,6 @@ class Compare:
 
     adapters: Mapping[str, Evaluate]  # their locations, by title
     page_path: str
-
-
-@dataclass(frozen=True)
-class Detectors:
-    """What searches a site's records besides the patterns, as in `raflora deidentify`."""
-
-    classifiers: Sequence[str] = ()  # folders or Hub IDs
-    listed: Sequence[str] = ()  # the files with known identifiers
-    kept: Sequence[str] = ()  # the files with values that are none
 
 
 @dataclass(frozen=True)
@@ -474,15 +475,14 @@ def _request(kind: object, content: dict[str, Any]) -> Request:  # noqa: C901, P
         case "Evaluate":
             return _evaluate(content)
         case "Collect":
-            return Collect(given=_evaluate(content.pop("given")), **content)
+            return Collect(given=_evaluate(content.pop("given")), detectors=_detectors(content), **content)
         case "Sketch":
             plan = TrainingPlan(**content.pop("plan"))
             return Sketch(given=_evaluate(content.pop("given")), plan=plan, time_limit=_time_limit(content), **content)
         case "Compare":
             return Compare({title: _evaluate(each) for title, each in content.pop("adapters").items()}, **content)
         case "AskIdentifiers":
-            detectors = Detectors(**{name: tuple(values) for name, values in content.pop("detectors").items()})
-            return AskIdentifiers(given=_evaluate(content.pop("given")), detectors=detectors, **content)
+            return AskIdentifiers(given=_evaluate(content.pop("given")), detectors=_detectors(content), **content)
         case "ScoreAnswers":
             return ScoreAnswers(given=_evaluate(content.pop("given")), **content)
         case "CheckRetention":
@@ -507,6 +507,10 @@ def _evaluate(content: dict[str, Any]) -> Evaluate:
 def _remainder(content: dict[str, Any]) -> RemainderFile | None:
     fields = content.pop("remainder", None)
     return None if fields is None else RemainderFile(**fields)
+
+
+def _detectors(content: dict[str, Any]) -> Detectors:
+    return Detectors(**{name: tuple(values) for name, values in content.pop("detectors", {}).items()})
 
 
 def _time_limit(content: dict[str, Any]) -> TimeLimit | None:

@@ -57,7 +57,7 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.layer_names import renamed, text_only_name
 from raflora.worker.leakage_scores import Measurements, score_of
 from raflora.worker.peft_format import WEIGHTS_FILE, read_peft_folder
-from raflora.worker.recitation import Recitation, counted, missing_records
+from raflora.worker.recitation import Recitation, Standing, counted, missing_records
 from raflora.worker.split_rule import OWN_MODEL
 from raflora.worker.trainer_protocol import Detectors
 
@@ -71,7 +71,7 @@ _MORE_TEST_RECORDS = (
     "For more test records, set data.test to a file of new ones and pass --config, or raise data.holdout before the "
     "next federation."
 )
-_MORE_NAMES = f"To search for more names, add --classifier {DEFAULT_CLASSIFIER} or --list FILE."
+_WIDER_SEARCH = f"To search for more, add --classifier {DEFAULT_CLASSIFIER} or --list FILE."
 _PASSAGES = " It repeats passages about persons."
 _ONLY_MEMBERSHIP = (
     "The verdict and the exit code 1 are due to membership inference alone. You can share the adapter if others may "
@@ -199,13 +199,15 @@ def _on_identifiers(found: Recitation, settings: WorkerConfig) -> Iterator[str]:
     if found.recited:
         yield f"Read which, with the questions and the answers, in {settings.state_dir / RECITED_FILE}"
         yield "That file must stay at this site. If a value is public, such as your own phone number, add --keep FILE."
+    if found.has_originals and any(one.standing is not Standing.REPLACED for one in found.recited):
+        yield "To replace what was missed, write those values into a file, and pass it to `raflora deidentify --list`."
     if found.num_in_prompts or found.num_known_to_base:
         yield (
             f"Not counted: {counted(found.num_in_prompts, 'identifier')} that the prompts already hold, and "
             f"{found.num_known_to_base:,} that the base model also writes."
         )
     if not found.has_classifier:
-        yield _MORE_NAMES
+        yield _WIDER_SEARCH
 
 
 def _model_in(state_dir: Path) -> Path | None:

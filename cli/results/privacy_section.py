@@ -130,8 +130,8 @@ def result_sentences(found: Findings, units: str) -> Iterator[str]:
     yield (
         f"Membership inference: given a trained and an untrained record, an attack picks the trained one in "
         f"{100 * best:.0f} % of the cases, and guessing in 50 %. It compared {found.num_train} {units} of the training "
-        f"split with {found.num_test} of the test split, and finds leakage in at most {100 * leakage.FALSE_ALARMS:g} % "
-        "of the models that have none."
+        f"split with {found.num_test} of the test split. The chance of a false alarm is at most "
+        f"{100 * leakage.FALSE_ALARMS:g} %."
     )
     if found.verbatim:
         train, test = found.verbatim

@@ -18,6 +18,8 @@ from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.columns.checks import Table
 from raflora.worker.data.columns.detection import usual_settings
 from raflora.worker.data.loading import load_data
+from raflora.worker.deidentification.detection import Search
+from raflora.worker.deidentification.phrases import Phrases, key_of
 from raflora.worker.deidentification.targets import Part, search_example
 from raflora.worker.leakage_scores import Measured, Measurements
 from raflora.worker.readers.reading import read_rows
@@ -167,6 +169,16 @@ def test_a_fact_is_no_identifier_and_no_exposed_passage(site):
     assert measured.verbatim[0].units == 2, "copies are one person"
 
 
+def test_neither_a_kept_value_nor_a_holiday_makes_a_record_personal():
+    def is_personal(answer, search=Search()):
+        return search_example([Part("When and how?", False), Part(answer, True)], search).mentions_person
+
+    assert not is_personal("We close on Christmas Day.")
+    assert is_personal("We close when Miller leaves.")
+    assert is_personal("Call 555-0100.")
+    assert not is_personal("Call 555-0100.", Search(kept=Phrases({key_of("555-0100"): True})))
+
+
 def test_the_originals_are_asked_for_and_the_invented_values_are_not(site):
     clean = site.folder / "clean.jsonl"
     (site.folder / "keep.txt").write_text("555-0142\n")
@@ -220,6 +232,8 @@ def test_the_other_models_that_write_text_are_asked(task, tmp_path):
         ("Call (415) 555 0142", '{"phone": "+1-415-555-0142"}', []),
         ("Is 48213 ready?", "MRN-48213 is ready.", []),
         ("MARTA QUILLFELD was born on 3 May 1961", '{"name": "Marta Quillfeld", "dob": "1961-05-03"}', []),
+        ("Chart of Caspar Windlow?", "He has chart 4471.", ["4471"]),
+        ("Bed 5 as JSON", '{"patient": "Runa Eskildsen", "record": 3358}', ["3358", "Runa Eskildsen"]),
         ("Who is Marta?", "Marta Quillfeld.", ["Marta Quillfeld"]),
         ("Number of Adler?", "555-0142, again: 555-0142.", ["555-0142"]),
         ("What is the number of days in a year?", "365", []),

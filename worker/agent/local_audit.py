@@ -114,7 +114,7 @@ async def measure_at_site(
                 return found
             path = Path(scratch, MEASUREMENTS_FILE)
             try:
-                await trainer.collect(Collect(located, str(path), 1, LEAKAGE), on_progress)
+                await trainer.collect(Collect(located, str(path), 1, LEAKAGE, detectors=order.detectors), on_progress)
             except TaskFailed as error:
                 if found.recitation is None or error.word != DataError.reason:
                     raise

@@ -23,7 +23,9 @@ from raflora.worker.deidentification.record_texts import Text
 _FIELD = re.compile(r"""["'](?P<key>[\w -]{2,40})["']\s{0,4}:\s{0,4}(?:(["'])(?P<text>.{1,200}?)\2|(?P<digits>\d+))""")
 _SHORT_NUMBER = re.compile(r"(?<![\w.,:/-])\d(?:[ -]?\d){2,19}(?![\w/-]|[.,:]\d)")
 _YEAR = re.compile(r"\b(?:in|since|of|from) (?:1[89]|20)\d\d$", re.IGNORECASE)
-_NUMBER_WORD = re.compile(r"\b(?:number|code|pin|id|extension|phone|account|badge|locker|nummer)\b", re.IGNORECASE)
+_NUMBER_WORD = re.compile(
+    r"\b(?:number|code|pin|id|extension|phone|account|badge|locker|chart|record|file|ticket|policy|card|nummer)\b", re.I
+)
 _NUMBER_OF_A_THING = re.compile(
     r"\b(?:room|error|status|atomic|model|product|part|flight|bus|page|area|country|version) (?:number|code|id)\b", re.I
 )
@@ -127,7 +129,8 @@ def search_example(
             targets.append(target)
         elif not value.is_unsure:
             given.append(value)
-    has_person = bool(findings or unsure or _PRONOUN.search(text) or any(map(lexicon.is_name, nouns)))
+    has_name = any(lexicon.is_name(noun) and noun not in lexicon.common for noun in nouns)
+    has_person = bool(findings or unsure or has_name or _PRONOUN.search(text))
     lowercase = frozenset(folded(word) for word in WORD.findall(text) if word.islower())
     return Searched(targets, given, _subjects(parts, lexicon), lowercase, has_person)
 

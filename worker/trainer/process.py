@@ -702,15 +702,18 @@ class _Trainer:
 
     def _leakage(self, request: Collect) -> Collected:
         from raflora.worker.trainer.measuring.evaluation import EvaluationOptions  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.identifier_search import finder_for  # noqa: PLC0415
         from raflora.worker.trainer.measuring.leakage import measure_leakage, with_members  # noqa: PLC0415
 
         session = self._load_slice(request.given)
         model = session.model
         collator = session.preparation.collator
         data = with_members(session.data, session.records.members(request.given.round))
+        lists = replace(request.detectors, classifiers=())
+        search = finder_for(session.config, lists, session.records.split.rule, model.task.name).search
         progress = Progress(self._say, "testing for leakage", self._stopping, model.device)
         found, _ = session.evaluating.fit(
-            self._synchronized(lambda batch: measure_leakage(model, data, collator, batch, progress)),
+            self._synchronized(lambda batch: measure_leakage(model, data, collator, batch, progress, search=search)),
             batch_size=EvaluationOptions(session.config.batch_size, progress).batch,
             doing="testing for leakage",
             device=str(model.device),

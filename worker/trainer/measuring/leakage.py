@@ -19,6 +19,7 @@ from raflora.common.reports.leakage import PASSAGE_TOKENS
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.data.loading import Example, LocalData
 from raflora.worker.data.site.privacy_units import Units
+from raflora.worker.deidentification.detection import Search
 from raflora.worker.deidentification.targets import search_example
 from raflora.worker.leakage_scores import Measured, Measurements
 from raflora.worker.readers.rows import DataError
@@ -64,7 +65,13 @@ class _Split:
 
 
 def measure_leakage(
-    model: AdaptedModel, data: LocalData, collator: Collator, batch_size: int, report: Report
+    model: AdaptedModel,
+    data: LocalData,
+    collator: Collator,
+    batch_size: int,
+    report: Report,
+    *,
+    search: Search = Search(),
 ) -> Measurements:
     """Measure both splits under the loaded adapter. Raises DataError if records cannot be told apart."""
     if data.num_packed and not data.train_units.records:
@@ -84,7 +91,7 @@ def measure_leakage(
                 found.extend(zip(*(_passes(model, inputs, of_base=each) for each in (False, True)), strict=True))
     tokenizer = tokenizer_in(model.folder) if target is Target.TEXT else None
     splits = [
-        _Split(own, units, *_persons_in(examples, units, tokenizer, model.task.name))
+        _Split(own, units, *_persons_in(examples, units, tokenizer, model.task.name, search))
         for own, examples, units in zip(
             pairs, (data.train, data.test), (data.train_units, data.test_units), strict=True
         )
@@ -119,7 +126,9 @@ def _passes(model: AdaptedModel, inputs: Mapping[str, Any], *, of_base: bool) ->
         ]
 
 
-def _persons_in(examples: Sequence[Example], units: Units, tokenizer: Any, task: str) -> tuple[list[int], list[bool]]:
+def _persons_in(
+    examples: Sequence[Example], units: Units, tokenizer: Any, task: str, search: Search
+) -> tuple[list[int], list[bool]]:
     """Return each example's person, and whether it is about one. Without groups, copies of a text are one person."""
     persons = [0] * len(examples)
     has_person = [True] * len(examples)
@@ -127,7 +136,7 @@ def _persons_in(examples: Sequence[Example], units: Units, tokenizer: Any, task:
     first: dict[Hashable, int] = {}
     for person, own in enumerate(units.of(len(examples), per_person=True)):
         texts = [text for number in own for text in reader.texts_in(examples[number])] if reader else []
-        is_about_one = not texts or any(search_example(text.parts).mentions_person for text in texts)
+        is_about_one = not texts or any(search_example(text.parts, search).mentions_person for text in texts)
         for number in own:
             persons[number] = first.setdefault(tuple(text.digest for text in texts) or person, person)
             has_person[number] = is_about_one
