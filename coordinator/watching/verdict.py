@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import compress
-from math import isnan, sqrt
+from math import ceil, isnan, sqrt
 
 from raflora.common.modes import Protection
 from raflora.common.reports.answer_scores import EXACT_MATCH
@@ -259,7 +259,8 @@ def _course(state: State, metric: str, first: _Point, last: _Point) -> str:
 
 def _more_rounds(state: State) -> str:
     if state.training and (passes := state.training.passes):
-        added = passes if state.training.decay == "cooldown" else max(1, passes // 2)
+        # To match a run of twice the length, a continued run repeats the third that it has spent cooling down.
+        added = passes + ceil(passes / 3) if state.training.decay == "cooldown" else max(1, passes // 2)
         return f"add passes with `raflora set rounds.passes={passes + added:.3g}`"
     return f"add rounds with `raflora set rounds.num_rounds={state.round + max(2, state.round // 2)}`"
 
