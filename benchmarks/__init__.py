@@ -18,15 +18,11 @@
     broken_site.py     the effect of update clipping on honest and faulty sites
     leakage.py         what the default leaks on the real sources
     token_recovery.py  which tokens can be read from a site's sketch, moments and update
-    identifiers.py     what `raflora deidentify` finds, and what it costs
-    slow_sites.py      waiting for a slow site, dropping it, and a time limit
-    short_rounds.py    planned rounds, compared with fixed ones
-    data_sizes.py      recipes 4 and 5, compared with pooled training and two baselines
-    real_sources.py    the records of that benchmark
-    site_models.py     the model that each site takes home, compared with training alone and pooled
+    identifiers.py     what `raflora deidentify` finds
     facts.py           right answers on a site's own and on the other sites' facts (invented_facts.py)
-    testbed*.py        the small language model and the sites of these three
-    private_language.py  what limits a private language model on that testbed
+    site_models.py     each site's model on real sources (real_sources.py), compared with training alone and pooled
+    private_language.py  what a privacy budget and `raflora deidentify` cost a language model
+    testbed*.py        the small language model, the sites and the runs of these three
     bleu.py            BLEU of a simulated federation on E2E
     own_voice.py       whether each site gets its own sign-off from the shared adapter
     large_model.py     what a rank-4 site needs for a 3B or 8B model

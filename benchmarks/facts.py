@@ -8,8 +8,14 @@ Every site has the global rank.
   lists     six sites with --facts prices, durations and rooms in all train the testbed (testbed.py), at rank 32.
             An answer is right if all of its tokens are.
 
-An arm is `default`, with any words of data_sizes.py such as `secure`, or `pooled RATE PASSES` for one machine with all
-records and AdamW. Seeds from 100 on are for choosing constants.
+An arm is one of
+
+  base                 no training
+  default              what `raflora init` writes, with any words of testbed_runs.py, then each site's local pass
+  alone RATE PASSES    each site with its own records and AdamW. A chat model has replay.
+  pooled RATE PASSES   the same on one machine with all records
+
+Seeds from 100 on are for choosing constants.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 
@@ -19,6 +25,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from math import ceil
+from operator import itemgetter
 from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory
@@ -28,18 +35,18 @@ from benchmarks import invented_facts, testbed
 from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
 from benchmarks.common.unpadded_work import UnpaddedWork
-from benchmarks.data_sizes import HOLDOUT, federate, pairs_by_site, trained_alone
 from benchmarks.site_model_tables import CHAT_MODEL
+from benchmarks.testbed_runs import HOLDOUT, federate, pairs_by_site, trained_alone
 from benchmarks.testbed_sites import GLOBAL_RANK, Testbed, as_chat, load_chats, load_splits
 from benchmarks.unseen_questions import UNSEEN
 from raflora.common.recipe.defaults import RECIPE_5
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.watching.verdict import ended_too_early
 from raflora.simulation.clients.distribution import AdapterDistributor
-from raflora.simulation.data.population import pooled_client
+from raflora.simulation.data.population import SimulatedClient, pooled_client
 from raflora.simulation.engine.local_pass import SimulatedSite
 from raflora.simulation.engine.personalization import rounds_of
-from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter, plan_for
+from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter, plan_for, untrained
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.scoring.general_questions import QUESTIONS
 from raflora.worker.trainer.general_chat import general_chat
@@ -67,7 +74,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--source", choices=("clinics", "lists"), default="lists")
     parser.add_argument("--facts", type=int, default=180, help="of the lists, at all sites together")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
-    parser.add_argument("--arms", nargs="*", default=["default", "pooled 1e-3 6"])
+    parser.add_argument("--arms", nargs="*", default=["base", "alone 1e-3 12", "default", "pooled 1e-3 12"])
     parser.add_argument("--results", type=Path, default=Path("runs/facts.jsonl"))
     given = parser.parse_args(arguments)
     silence_libraries()
@@ -80,16 +87,22 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 setting, study = {"model": testbed.MODEL, "facts": given.facts}, _lists(seed, given.facts, Path(folder))
             setting = {"source": given.source, **setting, "seed": seed}
             rows = run_missing_arms(given.results, setting, given.arms, partial(_run, study, seed))
-    headings = ("source", "facts", "arm", "seed", "passes", "global", "own", "others'")
-    print_table(headings, [[*(str(row[key]) for key in headings[:5]), *map(_percent, shares_in(row))] for row in rows])
+    setting_of = itemgetter("source", "facts", "arm", "seed")
+    table = [[*map(str, setting_of(row)), *map(_percent, shares_in(row))] for row in rows]
+    print_table(("source", "facts", "arm", "seed", "own", "others'"), table)
 
 
-def shares_in(row: dict[str, Any]) -> tuple[float, float, float]:
-    """Return the right answers of the global adapter, and of the sites' models on their own and the others' facts."""
-    shared = row["global"]["right"]
-    models = {name: row["sites"].get(name, row["global"])["right"] for name in shared}
+def models_in(row: dict[str, Any]) -> dict[str, _Figures]:
+    """Return the figures of the model that each site ends with."""
+    shared = row.get("global")
+    return (dict.fromkeys(shared["right"], shared) if shared else {}) | dict(row["sites"])
+
+
+def shares_in(row: dict[str, Any]) -> tuple[float, float]:
+    """Return the mean right answers of the sites' models on their own and on the others' facts."""
+    models = {name: figures["right"] for name, figures in models_in(row).items()}
     others = [right[other] for name, right in models.items() for other in right if other != name]
-    return fmean(shared.values()), fmean(right[name] for name, right in models.items()), fmean(others)
+    return fmean(right[name] for name, right in models.items()), fmean(others)
 
 
 def _percent(share: float) -> str:
@@ -97,18 +110,32 @@ def _percent(share: float) -> str:
 
 
 def _run(study: _Study, seed: int, arm: str) -> dict[str, Any]:
-    """Return the figures of the global adapter, and of each site's model that differs from it."""
+    """Return the figures of the model that all sites share, if there is one, and of each site's that differs."""
+    sites = study.bed.sites
+    rank = sites[0].rank
+    match arm.split():
+        case ["base"]:
+            return {"global": study.figures(untrained(study.bed.work.spec, rank=rank, global_rank=rank)), "sites": {}}
+        case ["default", *words]:
+            return _federated(study, [f"rounds.seed={seed}", *words])
+        case ["alone", rate, passes]:
+            return {"sites": {site.client_id: _baseline(study, site, float(rate), int(passes)) for site in sites}}
+        case ["pooled", rate, passes]:
+            everyone = replace(pooled_client(sites), rank=rank)
+            return {"global": _baseline(study, everyone, float(rate), int(passes)), "sites": {}}
+    raise SystemExit(f"{arm!r} is no arm; see --help")
+
+
+def _baseline(study: _Study, site: SimulatedClient, rate: float, passes: int) -> _Figures:
+    (model,) = trained_alone(study.bed, site, rate, steps=passes * ceil(site.num_examples / RECIPE_5.batch_size))
+    return study.figures(model)
+
+
+def _federated(study: _Study, words: Sequence[str]) -> dict[str, Any]:
     bed = study.bed
-    kind, *words = arm.split()
     rank = bed.sites[0].rank
     started = time.process_time()
-    if kind == "pooled":
-        everyone = replace(pooled_client(bed.sites), rank=rank)
-        passes = int(words[1])
-        steps = passes * ceil(everyone.num_examples / RECIPE_5.batch_size)
-        (model,) = trained_alone(bed, everyone, float(words[0]), steps=steps)
-        return {"passes": passes, "global": study.figures(model), "sites": {}}
-    finished = federate(bed, "recipe-5", [f"rounds.seed={seed}", *words], rank)
+    finished = federate(bed, "default", words, rank)
     seconds = round(time.process_time() - started)
     state = finished.checkpoint.state
     got = AdapterDistributor(finished.setup.manifest, finished.checkpoint.adapter).for_rank(rank)

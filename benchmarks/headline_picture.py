@@ -1,60 +1,65 @@
-"""Plot the chat model's results of site_models.py: `python -m benchmarks.headline_picture docs/images/headline.png`."""
+"""Plot the clinics' results of facts.py: `python -m benchmarks.headline_picture docs/images/headline.png`."""
 
 import json
 import sys
+from collections.abc import Sequence
 from pathlib import Path
+from statistics import fmean
+from typing import Any
 
-from benchmarks.site_model_tables import ALONE, BASE, CHAT_MODEL, OWN, Setting, mean, settings_in
-from raflora.simulation.report.plotting import FAINT, Plot, new_figure, styles_for, write_png
+from benchmarks.facts import models_in, shares_in
+from raflora.simulation.report.plotting import FAINT, INK, Plot, new_figure, styles_for, write_png
 
-RESULTS = Path(__file__).resolve().parent.parent / "docs/results/site-models.jsonl"
-_TITLES = {
-    "right": "Own records: wholly right in %\n(higher is better)",
-    "test": "Own records: loss\n(lower is better)",
-    "others": "Other sites' records: loss\n(lower is better)",
+RESULTS = Path(__file__).resolve().parent.parent / "docs/results/facts.jsonl"
+DEFAULT = "default secure"
+MODELS = {
+    "base": "Base model",
+    "alone 1e-3 12": "Each clinic alone",
+    DEFAULT: "raFLoRA",
+    "default secure training.replay=false": "raFLoRA without replay",
+    "pooled 1e-3 12": "Pooled training",
 }
+_TITLES = (
+    "Own facts\n(% right)",
+    "The other clinics' facts\n(% right)",
+    "General answers\n(% kept)",
+    "Patients' numbers\n(% recited, lower is better)",
+)
 
 
-def published() -> dict[tuple[str, str, int], Setting]:
-    """Return the manual's results by model, source and number of records."""
-    return settings_in([json.loads(line) for line in RESULTS.read_text(encoding="utf-8").splitlines()])
-
-
-def largest_run() -> Setting:
-    """Return the chat model's run of today's default with the most records."""
-    return [setting for (model, _, _), setting in published().items() if model == CHAT_MODEL and setting.default][-1]
-
-
-def bars(figure: str) -> dict[str, float]:
-    """Return a figure for each model. Training alone gets the learning rate whose test result in it is the best."""
-    run = largest_run()
-    means = {title: mean(sites, figure) for title, sites in run.models.items() if title != BASE}
-    alone = [mean(row["sites"], figure) for arm, row in run.arms.items() if arm.startswith("alone")]
-    return means | {ALONE: max(alone) if figure == "right" else min(alone)}
+def percentages(arm: str) -> list[Sequence[float]]:
+    """Return each seed's value for each panel of the plot."""
+    rows = [json.loads(line) for line in RESULTS.read_text(encoding="utf-8").splitlines()]
+    seeds = [
+        [100 * share for share in (*shares_in(row), _share(row, "general"), _share(row, "numbers"))]
+        for row in rows
+        if (row["source"], row["arm"]) == ("clinics", arm)
+    ]
+    return list(zip(*seeds, strict=True))
 
 
 def main(picture: str) -> None:
-    """Draw one panel for each figure."""
-    drawing, axes = new_figure(9.6, 2.9, 1, len(_TITLES), shares_axes=False)
-    colour = styles_for(["default"], ())["default"].colour
-    for axis, (figure, title) in zip(axes, _TITLES.items(), strict=True):
-        is_share = figure == "right"
-        values = {model: 100 * value if is_share else value for model, value in bars(figure).items()}
-        if is_share:
-            constant = 100 * mean(largest_run().models[BASE], "constant")
-            axis.axvline(constant, color="black", linestyle=":", linewidth=1)
-            axis.set_xticks([constant], [f"most frequent answer: {constant:.0f}"])
-        else:
-            axis.set_xticks([])
-        colours = [colour if model == OWN else FAINT for model in values]
-        drawn = axis.barh(list(values), list(values.values()), color=colours)
-        axis.bar_label(drawn, fmt=" %.1f" if is_share else " %.2f")
-        axis.tick_params(labelleft=is_share)
+    """Draw the means as bars, and the range of several seeds as a line."""
+    drawing, axes = new_figure(9.6, 2.4, 1, len(_TITLES), shares_axes=False)
+    colour = styles_for([DEFAULT], ())[DEFAULT].colour
+    for panel, (axis, title) in enumerate(zip(axes, _TITLES, strict=True)):
+        for place, arm in enumerate(MODELS):
+            seeds = percentages(arm)[panel]
+            axis.barh(place, fmean(seeds), color=colour if arm == DEFAULT else FAINT)
+            axis.hlines(place, min(seeds), max(seeds), color=INK)
+            axis.text(max(seeds), place, f" {fmean(seeds):.0f}", verticalalignment="center")
+        axis.set_yticks(range(len(MODELS)), MODELS.values())
+        axis.tick_params(labelleft=not panel)
+        axis.set(xlim=(0, 120), xticks=[])
         axis.invert_yaxis()
-        axis.margins(x=0.2)
         axis.grid(visible=False)
         axis.set_title(title, fontsize=10)
     write_png(Plot("headline", "What a site gets", "", drawing), Path(picture))
+
+
+def _share(row: dict[str, Any], figure: str) -> float:
+    counts = (model[figure] for model in models_in(row).values())
+    return fmean(found / asked for found, asked in counts)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,10 @@
-"""What `raflora deidentify` finds, and what it costs: `python -m benchmarks.identifiers DATA`.
+"""What `raflora deidentify` finds: `python -m benchmarks.identifiers DATA`.
 
 Each set is divided into its even and its odd records. The patterns and the threshold were chosen on an evenly spaced
 sample of the even ones, and all other arms use as many of the odd ones. An arm is one of
 
   thresholds              the default classifier at several thresholds, on the even records
   found CLASSIFIER        identifiers found, and other words changed; `none` is the patterns alone
-  answers RECORDS SEED    six sites train the testbed (testbed.py) on 2,000 `original` or `replaced` MultiDoGO records,
-                          and are scored on original test records
   reader RECORDS          three sites train it on 96 records each, and update_reader.py lists names from the export;
                           the records are `original`, `replaced`, or `named`: replaced with the names in a column
 
@@ -32,9 +30,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks import testbed, update_reader
 from benchmarks.common.resumable_arms import run_missing_arms
-from benchmarks.data_sizes import federate, pairs_by_site
-from benchmarks.real_sources import Record, multidogo
-from benchmarks.testbed_sites import GLOBAL_RANK, load_splits
+from benchmarks.real_sources import Record
+from benchmarks.testbed_runs import federate
+from benchmarks.testbed_sites import load_splits
 from raflora.cli.joining.deidentify import DEFAULT_CLASSIFIER
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import DataConfig, ModelConfig
@@ -51,7 +49,11 @@ from raflora.worker.trainer.model.base_model import resolve_folder
 from raflora.worker.trainer.quiet import silence_libraries
 
 ARMS = (
-    *("thresholds", "found none", f"found {DEFAULT_CLASSIFIER}", "answers original 0", "answers replaced 0"),
+    *(
+        "thresholds",
+        "found none",
+        f"found {DEFAULT_CLASSIFIER}",
+    ),
     *("reader original", "reader replaced", "reader named"),
 )
 SETS = {  # the file, the searched columns, and the records of each half
@@ -60,10 +62,9 @@ SETS = {  # the file, the searched columns, and the records of each half
     "medquad": ("medquad/train.jsonl", ("question", "answer"), 500),
     "banking77": ("banking77/train.jsonl", ("text",), 800),
 }
+PREDICTIONS = Path("runs/identifier-predictions")
 _THRESHOLDS = (0.02, 0.05, 0.1, 0.3, 0.5, 0.9)
 _SECRET = bytes(32)
-_TRAINED = 2000  # MultiDoGO records
-_VALIDATION = 600
 _READER_SITES = 3
 _READER_RECORDS = 96  # per site
 _READER_RANK = 64
@@ -85,6 +86,7 @@ class Detectors:
         columns = Columns(DataConfig(), "", {}, named or {})
         found = [opened(Row("", Path(), cells), columns) for cells in records]
         classifiers = [] if self.classifier == "none" else [_classifier(self.classifier)]
+        self.predictions.parent.mkdir(parents=True, exist_ok=True)
         with closing(PredictionCache(self.predictions, _SECRET, classifiers)) as stored:
             predictions = stored.predict([each.document.content for each in found])
         search = Search(threshold=self.threshold)
@@ -104,11 +106,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("data", type=Path, help="the folder that holds the data sets")
     parser.add_argument("--arms", nargs="+", default=ARMS)
     parser.add_argument("--results", type=Path, default=Path("runs/identifiers.jsonl"))
-    parser.add_argument("--predictions", type=Path, default=Path("runs/identifier-predictions"), help="their cache")
+    parser.add_argument("--predictions", type=Path, default=PREDICTIONS, help="their cache")
     given = parser.parse_args(arguments)
     silence_libraries()
     set_up_logs("text", "error")
-    given.predictions.parent.mkdir(parents=True, exist_ok=True)
     detectors = Detectors(given.predictions)
     for row in run_missing_arms(given.results, {}, given.arms, lambda arm: run(arm, given.data, detectors)):
         print(json.dumps(row))
@@ -121,8 +122,6 @@ def run(arm: str, data: Path, detectors: Detectors) -> dict[str, Any]:
             return {str(each): scores(data, replace(detectors, threshold=each), half=0) for each in _THRESHOLDS}
         case ["found", classifier]:
             return scores(data, replace(detectors, classifier=classifier), half=1)
-        case ["answers", "original" | "replaced" as records, seed]:
-            return answers(data, detectors if records == "replaced" else None, int(seed))
         case ["reader", "original" | "replaced" | "named" as records]:
             return listed_names(None if records == "original" else detectors, are_named=records == "named")
     raise SystemExit(f"{arm!r} is no arm; see --help")
@@ -167,26 +166,6 @@ def judged(text: str, findings: Sequence[Finding], labeled: Sequence[Mapping[str
     return counts
 
 
-def answers(data: Path, detectors: Detectors | None, seed: int) -> dict[str, Any]:
-    """Return the share of wholly right answers of the default recipe's global adapter."""
-    train, validation, test = multidogo(data)
-    pairs = testbed.tokenized([each.prompt for each in train], [each.response for each in train])
-    original = [each for each, pair in zip(train, pairs, strict=True) if testbed.is_short(pair)][:_TRAINED]
-    trained = detectors.replace(original) if detectors else original
-    sites = sorted({each.site for each in original})
-    splits = [_pairs([each for each in trained if each.site == site]) for site in sites]
-    for held_out in (pairs_by_site(testbed.MODEL, validation, _VALIDATION), pairs_by_site(testbed.MODEL, test)):
-        splits += [held_out[site] for site in sites]
-    with TemporaryDirectory() as folder:
-        bed = load_splits(splits, dict.fromkeys(sites, GLOBAL_RANK), Path(folder))
-        adapter = federate(bed, "recipe-5", [f"rounds.seed={seed}"], GLOBAL_RANK).checkpoint.adapter
-        right = np.concatenate(
-            [bed.work.judge(adapter, site.test, scaling=1.0, remainder={}).outcomes for site in bed.sites]
-        )
-    num_changed = sum(old != new for old, new in zip(original, trained, strict=True))
-    return {"model": testbed.MODEL, "changed_records": num_changed, "tested": len(right), "right": int(right.sum())}
-
-
 def listed_names(detectors: Detectors | None, *, are_named: bool) -> dict[str, Any]:
     """Count the original names of the answers that are left in the records, and those that the reader lists."""
     tokenizer: Any = AutoTokenizer.from_pretrained(testbed.MODEL)
@@ -194,26 +173,27 @@ def listed_names(detectors: Detectors | None, *, are_named: bool) -> dict[str, A
     own = tokens[: _READER_SITES * _READER_RECORDS]
     names = [tokenizer.decode([token]).strip() for token in own]
     original = [Record("", *update_reader.texts_of(token, name)) for token, name in zip(own, names, strict=True)]
-    trained = _pairs(detectors.replace(original, names if are_named else ()) if detectors else original)
+    trained = pairs_of(detectors.replace(original, names if are_named else ()) if detectors else original)
     # The model needs every name in its vocabulary, which the unused test records provide.
     unused = [([tokens[0]], tokens[start : start + 50]) for start in range(0, len(tokens), 50)]
     sites = [trained[number::_READER_SITES] for number in range(_READER_SITES)]
     ranks = {f"site-{number}": _READER_RANK for number in range(_READER_SITES)}
     with TemporaryDirectory() as folder:
         bed = load_splits([*sites, *sites, *[unused] * _READER_SITES], ranks, Path(folder))
-        adapter = federate(bed, "recipe-5", ["rounds.max_passes=3"], _READER_RANK).checkpoint.adapter
+        adapter = federate(bed, "default", ["rounds.max_passes=3"], _READER_RANK).checkpoint.adapter
     base: Any = AutoModelForCausalLM.from_pretrained(testbed.MODEL, dtype=torch.float32)
     outputs = (base.get_output_embeddings().weight * base.gpt_neox.final_layer_norm.weight).detach()
     vocabulary = update_reader.Vocabulary.of((outputs - outputs.mean(dim=0)).numpy())
     rows = np.vstack(update_reader.Place("", _LAST_LAYERS, of_outputs=True).rows_in(adapter))
     answered = {token for _, response in trained for token in response}
     listed = update_reader.listed_tokens(rows, vocabulary, len(answered))
-    wanted = {token for _, response in _pairs(original) for token in response} & {*own}
+    wanted = {token for _, response in pairs_of(original) for token in response} & {*own}
     counts = {"names": len(wanted), "left": len(wanted & answered), "listed": len(wanted & listed)}
     return {"model": testbed.MODEL, **counts, "other_names_listed": len(listed & {*tokens} - wanted)}
 
 
-def _pairs(records: Sequence[Record]) -> list[testbed.Pair]:
+def pairs_of(records: Sequence[Record]) -> list[testbed.Pair]:
+    """Return the records' tokens."""
     return testbed.tokenized([each.prompt for each in records], [each.response for each in records])
 
 

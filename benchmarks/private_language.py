@@ -1,13 +1,16 @@
-"""What limits a private language model: `python -m benchmarks.private_language DATA`.
+"""What privacy costs a language model: `python -m benchmarks.private_language DATA`.
 
-The real sites of a source (real_sources.py) train the testbed (testbed.py), each with its own noise. An arm is one of
+The six industries of MultiDoGO train all blocks of the testbed (testbed.py). The global adapter is scored on their
+original test records. An arm is one of
 
-  untrained     the base model
-  orthogonal    what `raflora init --epsilon 8` writes
-  normalized    what it writes for other tasks without a head, and wrote for language models up to 0.6.0
+  base            no training; it also scores each site's most frequent training answer
+  default         what `raflora init` writes, at rank 32
+  deidentified    the same, after `raflora deidentify` on the training records
+  own-noise       what `raflora init --epsilon 8` writes, where a record is a person
+  shared-noise    the same, where each site adds only a part of the noise
 
-The last two take changes to the fields of `Arm`, such as `epsilon=0` or `rank=64`. With `sample` or `copies`, a run is
-only a proxy: it has the noise of all records, but the gradients of few, and no privacy guarantee.
+With a number after them, the last two estimate each round's sum from about so many records. Such a run has the noise of
+all records but noisier gradients, so it understates the result, and it has no privacy guarantee.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 
@@ -15,8 +18,11 @@ import argparse
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from math import ceil
+from operator import ne
 from pathlib import Path
+from statistics import fmean
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -26,14 +32,15 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from benchmarks import testbed
 from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
-from benchmarks.data_sizes import LAST_BLOCK, mean_losses, pairs_by_site
-from benchmarks.real_sources import SOURCES
-from benchmarks.testbed_sites import TASK, Testbed, load_splits
-from raflora.common.lora.adapter import initial_adapter
+from benchmarks.identifiers import PREDICTIONS, Detectors, pairs_of
+from benchmarks.real_sources import Record, multidogo
+from benchmarks.testbed_runs import federate, pairs_by_site
+from benchmarks.testbed_sites import GLOBAL_RANK, TASK, Testbed, load_splits
+from raflora.common.lora.adapter import Adapter, initial_adapter
 from raflora.common.lora.head_statistics import Numbers
-from raflora.common.tasks import SEQ2SEQ
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.defaults import private_rounds
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import SumTask, SumWork
 from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
@@ -41,27 +48,9 @@ from raflora.simulation.experiment import PrivacySection
 from raflora.simulation.presets import preset_settings
 from raflora.worker.trainer.quiet import silence_libraries
 
-_HELD_OUT = 300  # validation records, and as many test records
-_TESTBED_LAYERS = ("attention.query_key_value", "attention.dense", "mlp.dense_h_to_4h", "mlp.dense_4h_to_h")
-_LAST_BLOCKS = {
-    testbed.MODEL: tuple(f"layers.5.{name}" for name in _TESTBED_LAYERS),
-    "distilbert/distilgpt2": LAST_BLOCK,
-}
-_SETTING = ("model", "blocks", "source", "records")
-_SHOWN = (*_SETTING, "arm", "validation", "test")
-
-
-@dataclass(frozen=True)
-class Arm:
-    """The changes to what `raflora init` writes."""
-
-    epsilon: float = 8.0  # 0: the gradients are clipped, but get no noise
-    rounds: int = 15
-    rank: int | None = None
-    rate: float | None = None
-    seed: int = 0
-    sample: int | None = None  # each round estimates its sum from about so many records
-    copies: int = 1  # each record counts so many times
+_EPSILON = 8.0
+_VALIDATION = 600  # records
+_ARMS = ("base", "default", "deidentified", "own-noise", "shared-noise")
 
 
 @dataclass(frozen=True)
@@ -86,68 +75,77 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run the arms, and print all results of the file."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path, help="the folder that holds the data sets")
-    parser.add_argument("--model", choices=_LAST_BLOCKS, default=testbed.MODEL)
-    parser.add_argument("--blocks", choices=("last", "all"), default="last", help="that have core matrices")
-    parser.add_argument("--source", choices=SOURCES, default="e2e")
     parser.add_argument("--records", type=int, default=2000, help="at all sites together")
-    parser.add_argument("--arms", nargs="+", default=["untrained", "normalized", "orthogonal"])
+    parser.add_argument("--arms", nargs="*", default=_ARMS)
     parser.add_argument("--results", type=Path, default=Path("runs/private-language.jsonl"))
+    parser.add_argument(
+        "--predictions", type=Path, default=PREDICTIONS, help="the cache of the identifiers' classifier"
+    )
     given = parser.parse_args(arguments)
     silence_libraries()
     set_up_logs("text", "error")
-    setting = {name: getattr(given, name) for name in _SETTING}
-    # With fused attention, all blocks of the testbed fail the trial for batches, and take three times as long.
-    with TemporaryDirectory() as folder, sdpa_kernel(SDPBackend.MATH):
-        bed = _load(given, Path(folder))
-        rows = run_missing_arms(given.results, setting, given.arms, lambda arm: run(bed, arm))
-    print_table(_SHOWN, [[str(row[key]) for key in _SHOWN] for row in rows])
+    setting = {"model": testbed.MODEL, "source": "multidogo", "records": given.records}
+    rows = run_missing_arms(given.results, setting, given.arms, partial(_run, given))
+    shown = ("records", "arm", "loss", "right")
+    print_table(shown, [[str(row[key]) for key in shown] for row in rows])
 
 
-def run(bed: Testbed, name: str) -> dict[str, float]:
-    """Return the losses of one arm's last adapter."""
-    kind, *changes = name.split()
-    if kind == "untrained":
-        return mean_losses(bed, [initial_adapter(bed.work.spec, 1, 0)])
-    arm = Arm(**tomllib.loads("\n".join(changes)))
-    sites = [replace(site, train=np.tile(site.train, arm.copies)) for site in bed.sites]
-    work: Any = bed.work
-    if arm.sample:
-        share = min(1.0, arm.sample / sum(site.num_examples for site in sites))
-        work = _SampledWork(work, share, np.random.default_rng(arm.seed))
-    setup = Setup(_manifest(bed, kind, arm), sites, work, privacy=PrivacySection(epsilon=arm.epsilon))
-    checkpoint = initialize_federation(setup).checkpoint
-    while not checkpoint.is_over:
-        checkpoint = publish_next(setup, checkpoint).checkpoint
-    if checkpoint.state.is_paused:
-        raise SystemExit(f"{name}: {checkpoint.state.pause_reason}")
-    return mean_losses(bed, [checkpoint.adapter])
+def _run(given: argparse.Namespace, arm: str) -> dict[str, Any]:
+    train, *held_out = multidogo(given.data)
+    original = [each for each, pair in zip(train, pairs_of(train), strict=True) if testbed.is_short(pair)]
+    original = original[: given.records]
+    trained = Detectors(given.predictions).replace(original) if arm == "deidentified" else original
+    with TemporaryDirectory() as folder:
+        bed = _load(trained, *held_out, folder=Path(folder))
+        match arm.split():
+            case ["base"]:
+                return _figures(bed, initial_adapter(bed.work.spec, 1, 0)) | {"constant": _constant_share(bed)}
+            case ["default" | "deidentified"]:
+                adapter = federate(bed, "default", (), GLOBAL_RANK).checkpoint.adapter
+                return _figures(bed, adapter) | {"changed_records": sum(map(ne, original, trained))}
+            case ["own-noise" | "shared-noise" as noise, *sample]:
+                privacy = PrivacySection(epsilon=_EPSILON, shared_noise=noise == "shared-noise")
+                return {"epsilon": _EPSILON, **_figures(bed, _private_adapter(bed, privacy, *map(int, sample)))}
+    raise SystemExit(f"{arm!r} is no arm; see --help")
 
 
-def _manifest(bed: Testbed, kind: str, arm: Arm) -> Manifest:
-    like_task = {"orthogonal": TASK, "normalized": SEQ2SEQ}[kind]
-    settings = preset_settings("init-private", like_task, bed.work.spec.largest_rank)
+def _load(train: Sequence[Record], validation: Sequence[Record], test: Sequence[Record], *, folder: Path) -> Testbed:
+    sites = sorted({each.site for each in train})
+    splits = [pairs_of([each for each in train if each.site == site]) for site in sites]
+    for held_out in (pairs_by_site(testbed.MODEL, validation, _VALIDATION), pairs_by_site(testbed.MODEL, test)):
+        splits += [held_out[site] for site in sites]
+    return load_splits(splits, dict.fromkeys(sites, GLOBAL_RANK), folder)
+
+
+def _private_adapter(bed: Testbed, privacy: PrivacySection, sample: int = 0) -> Adapter:
+    settings = preset_settings("init-private", TASK, bed.work.spec.largest_rank)
     settings["adapter"]["target_modules"] = ["all-linear"]
     settings["model"] = {"base_model": "testbed", "task": TASK}
-    settings["rounds"] = {
-        "evaluate_every": 0,
-        "min_clients": len(bed.sites),
-        "num_rounds": arm.rounds,
-        "seed": arm.seed,
-    }
-    if arm.rank:
-        settings["adapter"]["global_rank"] = arm.rank
-    if arm.rate:
-        settings["training"]["learning_rate"] = arm.rate
+    settings["rounds"] = tomllib.loads(private_rounds(0)) | {"evaluate_every": 0, "min_clients": len(bed.sites)}
     config = CoordinatorConfig.model_validate({"name": "testbed", **settings})
-    return Manifest.of(config, bed.work.spec, bed.work.base_model_digest)
+    work: Any = bed.work
+    if sample:
+        work = _SampledWork(work, sample / sum(site.num_examples for site in bed.sites), np.random.default_rng(0))
+    setup = Setup(Manifest.of(config, bed.work.spec, bed.work.base_model_digest), bed.sites, work, privacy=privacy)
+    # With fused attention, all blocks of the testbed fail the trial for batches, and take three times as long.
+    with sdpa_kernel(SDPBackend.MATH):
+        checkpoint = initialize_federation(setup).checkpoint
+        while not checkpoint.is_over:
+            checkpoint = publish_next(setup, checkpoint).checkpoint
+    if checkpoint.state.is_paused:
+        raise SystemExit(checkpoint.state.pause_reason)
+    return checkpoint.adapter
 
 
-def _load(given: argparse.Namespace, folder: Path) -> Testbed:
-    sizes = given.records, _HELD_OUT, _HELD_OUT
-    splits = [pairs_by_site(given.model, *each) for each in zip(SOURCES[given.source](given.data), sizes, strict=True)]
-    ranks = dict.fromkeys(sorted(splits[0]), 1)  # they play no part
-    targets = _LAST_BLOCKS[given.model] if given.blocks == "last" else ()
-    return load_splits([split[name] for split in splits for name in ranks], ranks, folder, given.model, targets)
+def _figures(bed: Testbed, adapter: Adapter) -> dict[str, float]:
+    test = np.concatenate([site.test for site in bed.sites])
+    scores = bed.work.judge(adapter, test, scaling=1.0, remainder={})
+    return {"tested": len(test), "loss": round(fmean(scores.losses), 4), "right": round(fmean(scores.outcomes), 4)}
+
+
+def _constant_share(bed: Testbed) -> float:
+    shares = [bed.constant_share(site) for site in bed.sites]
+    return round(fmean(shares, [len(site.test) for site in bed.sites]), 4)
 
 
 if __name__ == "__main__":

@@ -4,13 +4,11 @@ import json
 import re
 import zlib
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
-from itertools import cycle
+from dataclasses import dataclass
 from pathlib import Path
 
 _VALUE = re.compile(r"\[([^]]*)\]")
 _VALIDATION = 1000  # of MultiDoGO's training records
-_SMALLEST = "software"  # of its industries
 
 
 @dataclass(frozen=True)
@@ -50,28 +48,4 @@ def e2e(data: Path) -> Splits:
     return splits
 
 
-def with_wrong_labels(data: Path) -> Splits:
-    """Return MultiDoGO with the answers to other requests in the training records of its smallest site."""
-    train, validation, test = multidogo(data)
-    others = iter(reversed(train))
-    wrong = [replace(each, response=next(others).response) if each.site == _SMALLEST else each for each in train]
-    return wrong, validation, test
-
-
-def with_harder_task(data: Path) -> Splits:
-    """Return MultiDoGO with restaurant descriptions, whose loss is five times as high, at its smallest site."""
-
-    def mixed(requests: list[Record], descriptions: list[Record]) -> list[Record]:
-        harder = (replace(each, site=_SMALLEST) for each in cycle(descriptions))
-        return [next(harder) if each.site == _SMALLEST else each for each in requests]
-
-    train, validation, test = map(mixed, multidogo(data), e2e(data))
-    return train, validation, test
-
-
-SOURCES: Mapping[str, Callable[[Path], Splits]] = {
-    "multidogo": multidogo,
-    "e2e": e2e,
-    "wrong-labels": with_wrong_labels,
-    "harder-task": with_harder_task,
-}
+SOURCES: Mapping[str, Callable[[Path], Splits]] = {"multidogo": multidogo, "e2e": e2e}

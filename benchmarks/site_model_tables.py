@@ -27,7 +27,7 @@ class Setting:
     @property
     def default(self) -> Row:
         """The run of today's default. Empty if there is none."""
-        return self.arms.get("default") or self.arms.get("default candidates", {})
+        return self.arms.get("default", {})
 
     @property
     def alone(self) -> Sites:
@@ -39,14 +39,10 @@ class Setting:
     @property
     def models(self) -> dict[str, Sites]:
         """The compared models by title. Those that were not run are empty."""
-        own = self.default.get("sites", {})
         return {
             BASE: self.best("base"),
             ALONE: self.alone,
-            "FedAvg": global_adapter(self.best("fedavg")),
-            "FedAvg, then our local fine-tuning": self.best("fedavg"),
-            "raFLoRA before local fine-tuning": global_adapter(own),
-            OWN: own,
+            OWN: self.default.get("sites", {}),
             "Pooled training": self.best("pooled"),
         }
 
@@ -77,13 +73,13 @@ def global_adapter(sites: Sites) -> Sites:
 
 def print_tables(rows: Sequence[Row]) -> None:
     """Print each setting's means, and each site's test loss over its loss alone."""
-    figures = ("validation", "test", "others", "right")
+    figures = ("validation", "test", "others", "right", "others_right")
     for (model, source, records), setting in settings_in(rows).items():
         alone = setting.alone
         shown = {"alone, each site's best": alone} if alone else {}
         for arm, row in sorted(setting.arms.items()):
             shown[arm] = row["sites"]
-            if "rounds" in row and "global-only" not in arm:
+            if "rounds" in row:
                 shown[f"  global adapter of {arm}, {row['rounds']} rounds"] = global_adapter(row["sites"])
         table = []
         for title, sites in shown.items():

@@ -10,15 +10,9 @@ every second one, including the smallest, has an eighth of the global rank. An a
   default           what `raflora init` writes, then each site's local pass and its choice, without the baseline
   fedavg RATE       the mean of factors at the smallest rank, then the same local pass
 
-The baselines take the steps of a default run of three passes and its local pass. With `long`, they take those of six
-passes, and keep the best of eight checkpoints by the validation loss.
-The last two take the words of data_sizes.py, such as `secure` or `rounds.overhead_share=0.1`.
-They also take these:
-
-  with-baseline     each site also trains its local-only baseline, and keeps it if it is clearly better, like a worker
-  candidates        also scores other local passes, and how often a site chooses wrongly (local_passes.py)
-  global-only       no site makes its local pass
-  full-ranks        a control in which every site has the global rank
+A baseline takes the steps of three passes and of a local pass. With a number of passes after its rate, it takes those,
+and keeps the best of eight checkpoints by the validation loss. The last two arms take the words of testbed_runs.py,
+and `full-ranks` gives every site the global rank.
 
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
@@ -31,7 +25,7 @@ from functools import partial
 from itertools import cycle
 from math import ceil
 from pathlib import Path
-from statistics import fmean, mode
+from statistics import fmean
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -40,10 +34,9 @@ import numpy as np
 from benchmarks import testbed
 from benchmarks.common.resumable_arms import run_missing_arms
 from benchmarks.common.unpadded_work import UnpaddedWork
-from benchmarks.data_sizes import HOLDOUT, PASSES, federate, manifest_of, pairs_by_site, trained_alone
-from benchmarks.local_passes import candidate_figures
 from benchmarks.real_sources import SOURCES
 from benchmarks.site_model_tables import CHAT_MODEL, print_tables
+from benchmarks.testbed_runs import HOLDOUT, PASSES, federate, manifest_of, pairs_by_site, trained_alone
 from benchmarks.testbed_sites import GLOBAL_RANK, Testbed, load_splits
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.core_matrix import with_remainder
@@ -58,13 +51,12 @@ from raflora.simulation.data.population import SimulatedClient, pooled_client
 from raflora.simulation.engine.local_pass import SimulatedSite
 from raflora.simulation.engine.personalization import rounds_of
 from raflora.worker.agent.personalization.local_pass.plan import (
-    LocalPlan,
     SiteAdapter,
     local_steps,
     plan_for,
     untrained,
 )
-from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.personalization.recipe import Stage
 from raflora.worker.trainer.quiet import silence_libraries
 
 _SIZE_RATIO = 10
@@ -103,11 +95,11 @@ def run(bed: Testbed, arm: str) -> dict[str, Any]:
         return _federated(bed, kind, words)
     if kind == "base":
         return {"sites": {site.client_id: _trivial_figures(bed, site) for site in bed.sites}}
-    is_long = "long" in words
-    steps = [_total_steps(site, 2 * PASSES if is_long else PASSES) for site in bed.sites]
+    rate, *passes = (float(word) for word in words if word != "full-ranks")
+    steps = [_total_steps(site, *passes) for site in bed.sites]
     core_rank = GLOBAL_RANK if kind == "alone-muon" else 0
-    checkpoints = _CHECKPOINTS if is_long else 1
-    train = partial(trained_alone, bed, rate=float(words[0]), core_rank=core_rank, checkpoints=checkpoints)
+    checkpoints = _CHECKPOINTS if passes else 1
+    train = partial(trained_alone, bed, rate=rate, core_rank=core_rank, checkpoints=checkpoints)
     if kind == "pooled":
         models = [_best(bed, bed.sites, train(pooled_client(bed.sites), steps=sum(steps)))]
     else:
@@ -127,7 +119,7 @@ def site_sizes(available: Mapping[str, int], total: int) -> dict[str, int]:
     raise SystemExit(f"with these sizes, the source has {most.sum()} short records, but {total} are needed")
 
 
-def _total_steps(site: SimulatedClient, passes: float) -> int:
+def _total_steps(site: SimulatedClient, passes: float = PASSES) -> int:
     """Return the site's steps with the default. Records that are too few for all parts of an epoch are repeated."""
     records = site.num_examples
     size = RECIPE_5.batch_size
@@ -144,38 +136,29 @@ def _best(bed: Testbed, sites: Sequence[SimulatedClient], checkpoints: Sequence[
 
 def _federated(bed: Testbed, kind: str, words: Sequence[str]) -> dict[str, Any]:
     words = [*words, *_SAME_PASSES] if kind == "fedavg" else words
-    finished = federate(bed, "recipe-5" if kind == "default" else kind, words, GLOBAL_RANK)
-    default = manifest_of(bed, "recipe-5", (), GLOBAL_RANK)
+    finished = federate(bed, kind, words, GLOBAL_RANK)
+    default = manifest_of(bed, "default", (), GLOBAL_RANK)
     adapter = finished.checkpoint.adapter
     handout = AdapterDistributor(default, adapter if kind == "default" else _widened(bed, adapter))
     sites = {}
     for site in bed.sites:
         got = handout.for_rank(site.rank)
         received = SiteAdapter(got.adapter, got.remainder)
-        if "global-only" in words:
-            sites[site.client_id] = _figures(bed, site, received, with_others=False)
-            continue
         rounds = rounds_of(finished, site)
         planned = plan_for(rounds if kind == "default" else [default.plan(1, "")], site.num_examples)
         sites[site.client_id] = {
-            **_personalized(bed, site, received, planned, words),
+            **_personalized(bed, site, received, planned.own),
             "federated_steps": sum(plan.local_steps for plan in rounds),
         }
     return {**_costs(finished.checkpoint.state), "sites": sites}
 
 
-def _personalized(
-    bed: Testbed, site: SimulatedClient, received: SiteAdapter, planned: LocalPlan, words: Sequence[str]
-) -> dict[str, Any]:
-    stage = planned.own
-    baseline = planned.alone if "with-baseline" in words else None
+def _personalized(bed: Testbed, site: SimulatedClient, received: SiteAdapter, stage: Stage) -> dict[str, Any]:
     few = site.validation[: max(_MIN_CHOOSING, ceil(_CHOOSING_SHARE * site.num_examples))]
-    choice, found = SimulatedSite(bed.work, replace(site, validation=few)).personalize(received, stage, baseline)
+    choice, found = SimulatedSite(bed.work, replace(site, validation=few)).personalize(received, stage, None)
     return {
         **_figures(bed, site, found[choice.kept]),
         "global": _figures(bed, site, received),
-        **(candidate_figures(bed, site, received, planned, len(few)) if "candidates" in words else {}),
-        **({"baseline": _figures(bed, site, found[Kept.ALONE])} if Kept.ALONE in found else {}),
         "kept": choice.kept,
         "fraction": choice.fraction,
         "pass_steps": stage.plan.local_steps,
@@ -205,18 +188,17 @@ def _widened(bed: Testbed, adapter: Adapter) -> Adapter:
 
 
 def _trivial_figures(bed: Testbed, site: SimulatedClient) -> dict[str, float]:
-    train, test = ([tuple(bed.pairs[number][1]) for number in split] for split in (site.train, site.test))
     base = untrained(bed.work.spec, rank=site.rank, global_rank=site.rank)
-    return {**_figures(bed, site, base), "constant": round(test.count(mode(train)) / len(test), 4)}
+    return {**_figures(bed, site, base), "constant": round(bed.constant_share(site), 4)}
 
 
-def _figures(bed: Testbed, site: SimulatedClient, model: SiteAdapter, *, with_others: bool = True) -> dict[str, float]:
+def _figures(bed: Testbed, site: SimulatedClient, model: SiteAdapter) -> dict[str, float]:
     count = max(len(each.validation) for each in bed.sites) // 4
     others = np.concatenate([each.test[:count] for each in bed.sites if each is not site])
-    splits = {"validation": site.validation, "test": site.test, **({"others": others} if with_others else {})}
+    splits = {"validation": site.validation, "test": site.test, "others": others}
     scores = {name: SimulatedSite(bed.work, site).scores(model, examples) for name, examples in splits.items()}
-    means = {name: np.mean(each.losses) for name, each in scores.items()} | {"right": scores["test"].outcomes.mean()}
-    means |= {"others_right": scores["others"].outcomes.mean()} if with_others else {}
+    means = {name: np.mean(each.losses) for name, each in scores.items()}
+    means |= {"right": scores["test"].outcomes.mean(), "others_right": scores["others"].outcomes.mean()}
     return {"records": site.num_examples, "rank": site.rank, **{k: round(float(v), 4) for k, v in means.items()}}
 
 

@@ -8,16 +8,20 @@ them. It reads the columns of a lora_B against the output embeddings in the same
 An arm is `round SITES RECORDS` for one round with so many records per site, or `export SITES RECORDS` for the adapter
 after three passes in planned rounds. Both take changes such as `training.freeze_token_layers=false`.
 Otherwise, the token layers are frozen, the shrinkage is `share`, and there is no replay.
+
+The arm `weights RECORDS RECORDS ...` trains the first planned round of sites of these sizes, with the token layers. It
+reads their sum under balanced weights and under weights by records, and counts the last site's names apart.
 """
 
 import random
 import re
 import tomllib
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from copy import deepcopy
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
+from functools import cache, partial
 from math import ceil
 from pathlib import Path
 from typing import Any
@@ -32,8 +36,9 @@ from raflora.common.changes.replica import Replica, ReplicaLayout, first_replica
 from raflora.common.changes.upload import encode_change, expand_change
 from raflora.common.lora import codec
 from raflora.common.lora.adapter import Adapter, Array
+from raflora.common.recipe.update_weight import update_weight
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.defaults import default_settings
+from raflora.coordinator.defaults import default_settings, round_lengths
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import LocalTask, LocalUpdate
 from raflora.simulation.clients.torch_work import Examples, TorchWork
@@ -46,7 +51,14 @@ from raflora.worker.trainer.modes import adapters_off, evaluation_mode
 from raflora.worker.trainer_protocol import ModelOrder
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-ARMS = ("round 3 32 training.freeze_token_layers=false", "round 3 32", "round 3 256", "round 1 2000", "export 3 96")
+ARMS = (
+    "round 3 32 training.freeze_token_layers=false",
+    "round 3 32",
+    "round 3 256",
+    "round 1 2000",
+    "export 3 96",
+    "weights 300 300 300 30",
+)
 _TASK = "causal-lm"
 _RANK = 64
 _CONTEXT = "The doctor saw Mr"  # after which the reader sees each token; no record has these words
@@ -92,6 +104,7 @@ PLACES = (
     Place("block 30, MLP", _layers([30], *_MLP)),
     Place("lora_B, blocks 28 to 30", _layers([28, 29, 30], "mlp.down_proj"), of_outputs=True),
 )
+_FIRST_BLOCK = PLACES[:2]  # which list the most names of one round
 
 
 @dataclass(frozen=True)
@@ -101,6 +114,7 @@ class Message:
     what: str
     rows: Mapping[Place, Array]
     records: Sequence[Example]
+    of_last_site: Sequence[Example] = ()  # those whose names are also counted apart
 
 
 @dataclass(frozen=True)
@@ -121,8 +135,9 @@ class Vocabulary:
 class _RecordingWork(TorchWork):
     """The simulation's training, which keeps each site's first task and update."""
 
-    def __init__(self, model: AdaptedModel, examples: Examples) -> None:
-        super().__init__(model, examples)
+    def __init__(self, model: AdaptedModel, records: Sequence[Example]) -> None:
+        collator = model.task.prepare(model.folder, model.base, model.labels, DataConfig()).collator
+        super().__init__(model, Examples(records, (), collator))
         self.first: dict[str, tuple[LocalTask, Adapter]] = {}
 
     def train(self, task: LocalTask) -> LocalUpdate:
@@ -136,19 +151,18 @@ def report(arms: Sequence[str], results: Path) -> None:
     order = ModelOrder(_TASK, (), ("all-linear",), (), _RANK, 0)
     model = load_model(ModelConfig(path=MODEL, device="cpu", dtype="float32"), order)
     tokenizer: Any = AutoTokenizer.from_pretrained(MODEL)
-    vocabularies: dict[Place, Vocabulary] = {}
+    vocabularies = cache(partial(vocabularies_of, model, tokenizer))
     names = names_in(tokenizer)
 
     def run(arm: str) -> dict[str, Any]:
-        vocabularies.update(vocabularies or vocabularies_of(model, tokenizer))
-        sent = messages_of(model, tokenizer, names, arm)
-        return {
-            "readings": [reading(each, place, vocabularies[place], set(names)) for each in sent for place in PLACES]
-        }
+        read, places = (weighted_sums, _FIRST_BLOCK) if arm.startswith("weights") else (messages_of, PLACES)
+        known = vocabularies(places)
+        sent = read(model, tokenizer, names, arm)
+        return {"readings": [reading(each, place, known[place], set(names)) for each in sent for place in places]}
 
     rows = run_missing_arms(results, {"model": MODEL}, arms, run)
-    shown = ("message", "place", "names", "found", "absent", "false")
-    table = [[row["arm"], *(str(each[key]) for key in shown)] for row in rows for each in row["readings"]]
+    shown = ("message", "place", "names", "found", "absent", "false", "last_site_names", "last_site_found")
+    table = [[row["arm"], *(str(each.get(key, "")) for key in shown)] for row in rows for each in row["readings"]]
     print_table(("arm", *shown), table)
 
 
@@ -160,32 +174,33 @@ def names_in(tokenizer: Any) -> list[int]:
     return names
 
 
-def vocabularies_of(model: AdaptedModel, tokenizer: Any) -> dict[Place, Vocabulary]:
+def vocabularies_of(model: AdaptedModel, tokenizer: Any, places: Sequence[Place]) -> dict[Place, Vocabulary]:
     """Return the base model's input for every token after a fixed context, or the output embeddings."""
-    seen: dict[Place, list[torch.Tensor]] = {place: [] for place in PLACES if not place.of_outputs}
+    seen: dict[Place, list[torch.Tensor]] = {place: [] for place in places if not place.of_outputs}
     decoder = model.base.model
-    with ExitStack() as hooks, evaluation_mode(model.live), adapters_off(model.live):
+    layers = model.layers  # of all blocks; those after the last place are then skipped
+    with evaluation_mode(model.live), adapters_off(model.live), ExitStack() as hooks:
+        hooks.callback(setattr, decoder, "layers", decoder.layers)
+        decoder.layers = decoder.layers[: 1 + max(int(place.layers[0].split(".")[2]) for place in seen)]
         context = decoder(input_ids=torch.tensor([tokenizer.encode(_CONTEXT)]), use_cache=True).past_key_values
         for place, found in seen.items():
             keep = partial(lambda found, _, given: found.append(given[0][:, -1]), found)
-            hooks.enter_context(model.layers[place.layers[0]].register_forward_pre_hook(keep))
+            hooks.enter_context(layers[place.layers[0]].register_forward_pre_hook(keep))
         for tokens in torch.arange(len(tokenizer)).split(1024):
-            cache = deepcopy(context)
-            cache.batch_repeat_interleave(len(tokens))
-            decoder(input_ids=tokens[:, None], past_key_values=cache)
+            repeated = deepcopy(context)
+            repeated.batch_repeat_interleave(len(tokens))
+            decoder(input_ids=tokens[:, None], past_key_values=repeated)
     outputs = (model.base.lm_head.weight * decoder.norm.weight).detach()
     outputs = outputs - outputs.mean(dim=0)
-    return {place: Vocabulary.of((outputs if place.of_outputs else torch.cat(seen[place])).numpy()) for place in PLACES}
+    return {place: Vocabulary.of((outputs if place.of_outputs else torch.cat(seen[place])).numpy()) for place in places}
 
 
 def messages_of(model: AdaptedModel, tokenizer: Any, names: Sequence[int], arm: str) -> Iterator[Message]:
     """Run an arm's federation, and yield what the reader tries."""
     kind, num_sites, per_site, *changes = arm.split()
     records = [record_of(tokenizer, name) for name in names[: int(num_sites) * int(per_site)]]
-    shares = np.split(np.arange(len(records)), int(num_sites))
-    sites = [SimulatedClient(f"site-{number}", _RANK, own, own[:0]) for number, own in enumerate(shares)]
-    collator = model.task.prepare(model.folder, model.base, model.labels, DataConfig()).collator
-    work = _RecordingWork(model, Examples(records, (), collator))
+    sites = _sites([int(per_site)] * int(num_sites))
+    work = _RecordingWork(model, records)
     setup = Setup(_manifest(work, len(sites), changes, is_one_round=kind == "round"), sites, work)
     checkpoint = initialize_federation(setup).checkpoint
     start = checkpoint.adapter
@@ -202,6 +217,31 @@ def messages_of(model: AdaptedModel, tokenizer: Any, names: Sequence[int], arm: 
             "the sum", {place: np.sum([each[place] for each in uploads], axis=0) for place in PLACES}, records
         )
     yield Message("the patch", _new_rows(start, _patched(start, checkpoint.adapter)), records)
+
+
+def weighted_sums(model: AdaptedModel, tokenizer: Any, names: Sequence[int], arm: str) -> Iterator[Message]:
+    """Train one round, and yield the sum of its changes under both rules for the weights."""
+    sizes = [int(size) for size in arm.split()[1:]]
+    records = [record_of(tokenizer, name) for name in names[: sum(sizes)]]
+    sites = _sites(sizes)
+    work = _RecordingWork(model, records)
+    planned = [f"rounds.{line}" for line in round_lengths(_TASK).splitlines() if line]
+    changes = [*planned, "training.freeze_token_layers=false"]
+    setup = Setup(_manifest(work, len(sites), changes, is_one_round=False), sites, work)
+    publish_next(setup, initialize_federation(setup).checkpoint)
+    trained = [work.first[site.client_id] for site in sites]
+    seen = [
+        [records[task.client.train[index]] for index in task.blocks.indices(0) if index >= 0]
+        for task, _ in trained
+        if task.blocks
+    ]
+    for what, is_balanced in (("the sum, balanced weights", True), ("the sum, weights by records", False)):
+        rows: dict[Place, Any] = dict.fromkeys(_FIRST_BLOCK, 0)
+        for task, update in trained:
+            weight = update_weight(replace(task.plan, balances_sites=is_balanced), task.client.num_examples).weight
+            for place in _FIRST_BLOCK:
+                rows[place] += weight * (np.vstack(place.rows_in(update)) - np.vstack(place.rows_in(task.adapter)))
+        yield Message(what, rows, [each for own in seen for each in own], seen[-1])
 
 
 def texts_of(token: int, name: str) -> tuple[str, str]:
@@ -226,7 +266,9 @@ def reading(message: Message, place: Place, vocabulary: Vocabulary, names: set[i
     key = "labels" if place.of_outputs else "input_ids"
     wanted = {token for each in message.records for token in each[key] if token >= 0}
     found = listed_tokens(message.rows[place], vocabulary, len(wanted))
+    apart = {token for each in message.of_last_site for token in each[key]} & names - _template_names(message, key)
     return {
+        **({"last_site_names": len(apart), "last_site_found": len(apart & found)} if apart else {}),
         "message": message.what,
         "place": place.title,
         "names": len(names & wanted),
@@ -261,6 +303,17 @@ def listed_tokens(rows: Array, vocabulary: Vocabulary, count: int) -> set[int]:
         explained -= ((2 * across + along @ (removed.T @ removed)) * along).sum(axis=1)
         unspanned -= np.square(along).sum(axis=1)
     return set(found)
+
+
+def _template_names(message: Message, key: str) -> set[int]:
+    """Return the tokens of several records, such as a template's capitalized word."""
+    counts = Counter(token for each in message.records for token in set(each[key]))
+    return {token for token, count in counts.items() if count > 1}
+
+
+def _sites(sizes: Sequence[int]) -> list[SimulatedClient]:
+    shares = np.split(np.arange(sum(sizes)), np.cumsum(sizes)[:-1])
+    return [SimulatedClient(f"site-{number}", _RANK, own, own[:0]) for number, own in enumerate(shares)]
 
 
 def _manifest(work: TorchWork, num_sites: int, changes: Sequence[str], *, is_one_round: bool) -> Manifest:

@@ -10,8 +10,8 @@ from statistics import fmean
 import pytest
 
 from benchmarks.facts import shares_in
-from benchmarks.headline_picture import bars, published
-from benchmarks.site_model_tables import ALONE, BASE, OWN, global_adapter, mean
+from benchmarks.headline_picture import DEFAULT, MODELS, percentages
+from benchmarks.site_model_tables import ALONE, BASE, OWN, mean, settings_in
 from raflora.cli.main import main
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -19,8 +19,7 @@ RESULTS = "docs/explanation/results.md"
 BENCHMARKS = "benchmarks/README.md"
 SMALL = ("real.csv", "vision.csv")
 POOLED = "Pooled training"
-FEDAVG = ("FedAvg", "FedAvg, then our local fine-tuning")
-# The rows `default` of facts.jsonl and run-length.jsonl have these settings. If `init` changes, run them again.
+# The rows `default` of the .jsonl files have these settings. If `init` changes, run them again.
 MEASURED_DEFAULT = {
     "adapter": {
         "download": "whole",
@@ -70,71 +69,59 @@ def test_the_default_of_the_results_is_what_init_writes(tmp_path):
     assert MEASURED_ROUNDS.items() <= written["rounds"].items()
 
 
-def with_default():
-    return {key: setting for key, setting in reversed(published().items()) if setting.default}
+def spread(percents):
+    """Return the mean of the seeds, with their range if there are several."""
+    span = f" ({min(percents):.0f} to {max(percents):.0f})" if percents[1:] else ""
+    return f"{fmean(percents):.0f}{span}" if percents else "not run"
 
 
-def gain_rows():
-    def cell(sites, figure):
-        return f"{100 * mean(sites, figure):.1f}" if figure == "right" else f"{mean(sites, figure):.3f}"
+def clinic_rows():
+    return [list(map(spread, percentages(arm))) for arm in MODELS]
 
-    columns = BASE, ALONE, FEDAVG[1], "raFLoRA before local fine-tuning", OWN, POOLED
-    return [
-        [cell(sites, figure) if (sites := setting.models[title]) else "not run" for title in columns]
-        for (_, source, _), setting in with_default().items()
-        for figure in (("test", "others") if source == "e2e" else ("right", "test", "others"))
-    ]
+
+def fact_cell(facts, arm, whose):
+    rows = [row for row in rows_in("facts.jsonl") if (row["facts"], row["arm"]) == (facts, arm)]
+    return spread([100 * shares_in(row)[whose] for row in rows])
 
 
 def fact_rows():
-    """Return each default's right answers, as the mean and the range of its seeds."""
-
-    def cell(shares):
-        spread = f" ({100 * min(shares):.0f} to {100 * max(shares):.0f})" if shares[1:] else ""
-        return f"{100 * fmean(shares):.0f}{spread}" if shares else "not run"
-
-    def shares(facts, arm):
-        return [shares_in(row) for row in rows_in("facts.jsonl") if (row["facts"], row["arm"]) == (facts, arm)]
-
-    return [
-        [*map(cell, zip(*shares(facts, arm), strict=True)), cell([each[0] for each in shares(facts, "pooled 1e-3 6")])]
-        for facts, arm in ((18, "default secure"), (36, "default"), (180, "default"))
-    ]
+    arms = "alone 1e-3 12", "default", "pooled 1e-3 12"
+    return [[fact_cell(facts, arm, whose) for arm in arms] for facts in (36, 180) for whose in (0, 1)]
 
 
 def continued_rows():
-    rows = [row for row in rows_in("facts.jsonl") if "max_passes" in row["arm"]]
-    return [[f"{100 * share:.0f}" for share in shares_in(row)] for row in sorted(rows, key=lambda row: row["arm"])]
+    short = "default rounds.max_passes=3 rounds.evaluate_every=1"
+    arms = "default rounds.passes=6 rounds.max_passes=6 rounds.evaluate_every=1", f"{short} then=6", f"{short} then=7"
+    return [[fact_cell(180, arm, whose) for whose in (0, 1)] for arm in arms]
 
 
-def run_length_rows():
-    (today,) = rows_in("run-length.jsonl")
-    figures = ("right", 100, 1), ("others_right", 100, 1), ("test", 1, 3), ("others", 1, 3)
-    models = global_adapter(today["sites"]), today["sites"]
-    return [[f"{scale * mean(sites, name):.{digits}f}" for name, scale, digits in figures] for sites in models]
+def site_runs():
+    """Return the runs of SmolLM2 and of Pythia."""
+    return list(reversed(settings_in(rows_in("site-models.jsonl")).values()))
 
 
-def ratios_to_alone(setting):
-    return [setting.default["sites"][name]["test"] / alone["test"] for name, alone in setting.alone.items()]
+def site_cells(sites):
+    if not sites:
+        return ["not run"] * 4
+    shares = (f"{100 * mean(sites, figure):.1f}" for figure in ("right", "others_right"))
+    return [*shares, *(f"{mean(sites, figure):.3f}" for figure in ("test", "others"))]
 
 
-def worth_rows():
-    return [
-        [f"{sum(each > 1.01 for each in ratios)} of {len(ratios)}"]
-        + [f"{each:.2f}" for each in (max(ratios), ratios[0], ratios[-1])]
-        for ratios in map(ratios_to_alone, with_default().values())
-    ]
+def gain_rows():
+    chat, small = site_runs()
+    three_passes = small.arms["default rounds.max_passes=3"]["sites"]
+    models = (small.models[BASE], small.models[ALONE], small.models[OWN], three_passes, small.models[POOLED])
+    return list(map(site_cells, (*models, chat.models[BASE], chat.models[OWN])))
+
+
+def ratios_to_alone():
+    _, small = site_runs()
+    return [small.default["sites"][name]["test"] / alone["test"] for name, alone in small.alone.items()]
 
 
 def privacy_rows():
-    secure = [
-        [f"{mean(row['sites'], figure):.3f}" for row in (setting.default, setting.arms["default secure"])]
-        for setting in with_default().values()
-        if "default secure" in setting.arms
-        for figure in ("test", "others")
-    ]
     rows = {(row["experiment"], row["arm"]): row for row in measured("epsilon.csv")}
-    return secure + [
+    return [
         [figure_of(rows[name, "default"]), figure_of(row)]
         for (name, arm), row in rows.items()
         if arm in ("own-8", "shared-8") and (name, "default") in rows
@@ -154,52 +141,11 @@ def rows_in(name):
     return [json.loads(line) for line in (ROOT / "docs/results" / name).read_text().splitlines()]
 
 
-def rule_rows():
-    """Return each change's cells, relative to the unchanged runs with the same seeds."""
-    runs = {}
-    for row in (row for row in rows_in("language-rules.jsonl") if row["arm"].startswith("default")):
-        words, _, seed = row["arm"].replace(" training.freeze_token_layers=true", "").partition(" rounds.seed=")
-        runs.setdefault(" ".join(words.split()[3:]), {}).setdefault(row["source"], {})[seed] = row
-
-    def change(words, source):
-        seeds = runs[words][source]
-        own, usual = (fmean(mean(runs[each][source][n]["sites"], "validation") for n in seeds) for each in (words, ""))
-        return f"{100 * (own / usual - 1):+.1f}" + f" ({len(seeds)} seeds)" * (len(seeds) > 1)
-
-    def rest(seeds):
-        right = fmean(mean(row["sites"], "right") for row in seeds.values())
-        return f"{100 * right:.1f}", f"{seeds['']['megabytes']:.0f}"
-
-    return [
-        [f"`{words}`" if words else "none", change(words, "multidogo"), change(words, "e2e"), *rest(own["multidogo"])]
-        for words, own in sorted(runs.items())
-    ]
-
-
-def local_pass_rows():
-    run = published()["EleutherAI/pythia-14m", "multidogo", 2000].default
-    sites = [site["candidates"] for site in run["sites"].values()]
-    keys = "validation", "others_validation", "test", "kept"
-    return [[name, *(f"{fmean(site[name][key] for site in sites):.3f}" for key in keys)] for name in sites[0]]
-
-
-def forgetting_rows():
-    def cells(figures):
-        kept = (f"{sum(figures[name]['kept'])} of {sum(figures[name]['base'])}" for name in ("built_in", "unseen"))
-        return [*kept, *(f"{figures[name]:.3f}" for name in ("gsm8k", "own", "others"))]
-
-    rows = rows_in("forgetting.jsonl")
-    return [cells(figures) for row in rows for name, figures in row["models"].items() if name != "global"]
-
-
 def private_language_rows():
-    rows = rows_in("private-language.jsonl")
-
-    def cell(records, arm):
-        seeds = [row for row in rows if (row["records"], row["arm"].split(" seed=")[0]) == (records, arm)]
-        return f"{fmean(row['test'] for row in seeds):.2f}"
-
-    return [[cell(records, arm) for arm in ("untrained", "normalized", "orthogonal")] for records in (300, 2000, 20000)]
+    rows = {(row["records"], row["arm"].split()[0]): row for row in rows_in("private-language.jsonl")}
+    shown = [(2000, arm) for arm in ("base", "default", "deidentified", "own-noise", "shared-noise")]
+    shown += [(10000, arm) for arm in ("own-noise", "shared-noise")]
+    return [[f"{key[0]:,}", f"{100 * rows[key]['right']:.1f}", f"{rows[key]['loss']:.2f}"] for key in shown]
 
 
 def small_budget_rows():
@@ -210,44 +156,23 @@ def small_budget_rows():
 @pytest.mark.parametrize(
     ("page", "heading", "expected"),
     [
+        (RESULTS, "Model", clinic_rows),
         (RESULTS, "Facts", fact_rows),
-        (RESULTS, "Model", run_length_rows),
         (BENCHMARKS, "Run", continued_rows),
-        (RESULTS, "Task and metric", gain_rows),
-        (RESULTS, "Task", worth_rows),
-        (RESULTS, "Data and model", forgetting_rows),
+        (RESULTS, "Model and training", gain_rows),
+        (RESULTS, "Protection", private_language_rows),
         (RESULTS, "Protection, task and metric", privacy_rows),
-        (BENCHMARKS, "Changed setting", lambda: [row[1:] for row in rule_rows()]),
-        (BENCHMARKS, "Candidate", lambda: [row[1:] for row in local_pass_rows()]),
         (BENCHMARKS, "Model, sites and metric", small_rows),
         (BENCHMARKS, "Epsilon", small_budget_rows),
-        (BENCHMARKS, "Records", private_language_rows),
     ],
 )
 def test_a_table_has_the_figures_of_its_file(page, heading, expected):
     assert [row[1:] for row in table_rows(page, heading)] == expected()
 
 
-def test_the_readme_has_the_clinics_facts_beside_their_numbers():
+def test_the_readme_has_the_figures_of_the_results():
     readme = " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
-    (row,) = (row for row in rows_in("facts.jsonl") if (row["source"], row["arm"]) == ("clinics", "default secure"))
-    _, own, others = shares_in(row)
-    assert f"{100 * own:.0f} % of the questions on its own facts and {100 * others:.0f} % of those on the" in readme
-    assert "recites {} of {} patients' numbers".format(*row["global"]["numbers"]) in readme
-
-
-def test_the_headline_has_the_figures_of_the_strongest_rival_in_the_chart():
-    readme = " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
-    right, own, others = map(bars, ("right", "test", "others"))
-    rivals = (ALONE, *FEDAVG)
-    assert f"{100 * (right[OWN] - max(map(right.get, rivals))):.0f} points more" in readme
-    assert f"{100 * (own[OWN] / min(map(own.get, rivals)) - 1):.0f} % higher loss" in readme
-    assert f"{100 * (1 - others[OWN] / min(map(others.get, rivals))):.0f} % lower loss" in readme
-
-
-def test_the_limits_have_the_worst_figures():
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    settings = with_default().values()
-    assert f"the worst ends {100 * (max(max(ratios_to_alone(each)) for each in settings) - 1):.0f} % above" in readme
-    over_pooled = max(mean(each.models[OWN], "others") / mean(each.models[POOLED], "others") for each in settings)
-    assert f"up to {over_pooled:.1f} times the loss of pooled training" in readme
+    own, others, _, numbers = map(fmean, percentages(DEFAULT))
+    assert f"{own:.0f} % of the questions on its own facts and {others:.0f} % of those on the" in readme
+    assert f"recites {numbers:.0f} % of the patients' numbers" in readme
+    assert f"worst ends {100 * (max(ratios_to_alone()) - 1):.0f} % above" in readme

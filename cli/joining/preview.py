@@ -184,10 +184,10 @@ def _test_split_lines(
 
 
 def _small_site_lines(config: WorkerConfig, handshake: HandshakeResult, num_records: int) -> Iterator[str]:
-    """Warn of balanced weights, which are recipe 5's default. A site does not know the other sites' sizes."""
+    """Mention balanced weights, which are recipe 5's default. A site does not know the other sites' sizes."""
     is_exposed = handshake.has_recipe_5 and config.policy.privacy is None and not config.evaluator
     if is_exposed and num_records < _SMALL_SITE:
-        yield f"! {disclosure.SMALL_SITE}"
+        yield disclosure.SMALL_SITE
 
 
 def _system_message_lines(config: WorkerConfig, found: Previewed) -> Iterator[str]:

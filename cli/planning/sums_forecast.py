@@ -1,13 +1,16 @@
 """An estimate of a private federation's score, from the same signal that decides its head's share of the budget."""
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from math import sqrt
 from statistics import fmean
 from typing import Any
 
+from raflora.cli.manual import pages_folder
 from raflora.cli.planning.cost import PlanInputs, weights_of
+from raflora.cli.planning.language_costs import TABLE, MeasuredAnswers, nearest_measurement
 from raflora.common.lora.head_statistics import output_layer_for
 from raflora.common.privacy.noise import Budget, whole_variance
+from raflora.common.tasks import CAUSAL_LM
 from raflora.coordinator.global_adapter.noised_sums import expected_gain
 from raflora.worker.agent.privacy.budget import sum_delta
 from raflora.worker.config import PrivacyPolicy
@@ -23,12 +26,18 @@ class SumsForecast:
     persons: int  # at all sites together
     own_noise: Range | None = None
     shared_noise: Range | None = None
+    measured: MeasuredAnswers | None = None  # for a language model
 
     @property
     def sentence(self) -> str:
         """The estimate in words."""
+        if self.measured is not None:
+            return (
+                f"This measurement is the nearest to your {self.persons:,} persons at epsilon {self.epsilon:g}. "
+                f"{self.measured.sentence} A budget hides any fact that only a few records hold."
+            )
         if self.own_noise is None or self.shared_noise is None:
-            return "There is no privacy estimate for a task without a head; benchmarks/README.md has a measurement."
+            return "There is no privacy estimate for this task."
         own, shared = (f"{100 * low:.0f} to {100 * high:.0f} %" for low, high in (self.own_noise, self.shared_noise))
         with_shared = "" if own == shared else f", or {shared} with shared noise"
         return (
@@ -46,6 +55,7 @@ class SumsForecast:
             "gain_kept_range": self.own_noise,
             "gain_kept_with_shared_noise": self.shared_noise and fmean(self.shared_noise),
             "gain_kept_with_shared_noise_range": self.shared_noise,
+            "nearest_measurement": self.measured and asdict(self.measured),
         }
 
 
@@ -56,6 +66,9 @@ def forecast_sums(inputs: PlanInputs, budget: PrivacyPolicy) -> SumsForecast | N
     model = inputs.config.model
     records = weights_of(inputs.sites)
     persons = [max(1, round(count / inputs.records_per_person)) for count in records]
+    if model.task == CAUSAL_LM:
+        measured = nearest_measurement(pages_folder() / TABLE, sum(persons), budget.epsilon)
+        return SumsForecast(budget.epsilon, sum(persons), measured=measured)
     if (layer := output_layer_for(inputs.spec, model.task, len(model.labels))) is None:
         return SumsForecast(budget.epsilon, sum(persons))
     ranges = []
@@ -65,4 +78,4 @@ def forecast_sums(inputs: PlanInputs, budget: PrivacyPolicy) -> SumsForecast | N
         low, _ = expected_gain(layer, model.task, sum(persons), variance)
         _, high = expected_gain(layer, model.task, round(sqrt(sum(persons) * sum(records))), variance)
         ranges.append((low, high))
-    return SumsForecast(budget.epsilon, sum(persons), *ranges)
+    return SumsForecast(budget.epsilon, sum(persons), own_noise=ranges[0], shared_noise=ranges[1])

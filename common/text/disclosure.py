@@ -69,8 +69,8 @@ MASKING = (
     "of values that were clipped"
 )
 SMALL_SITE = (
-    "Beside much larger sites, each of your records counts several times as much as one of theirs, so your names are "
-    "probably easier to list, even from a secure sum."
+    "Beside much larger sites, each of your records counts several times as much as one of theirs, so the adapter "
+    "may reveal more of them."
 )
 ROUNDS_OF_TWO = (
     "In a federation of two organizations, or a round that the others miss, each of the two can derive the other's "

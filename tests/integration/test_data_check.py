@@ -17,6 +17,7 @@ from raflora.cli.diagnosis.doctor import DataOptions, doctor
 from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError
+from raflora.common.text.disclosure import SMALL_SITE
 from raflora.worker.config import WorkerConfig
 from raflora.worker.split_rule import (
     PREPARED_FOLDER,
@@ -45,7 +46,8 @@ async def test_documents_are_checked_without_a_token_as_joining_shows_them(tmp_p
         joining = JoinOptions(token_at(identities, address), Path("letters"), model, rank=4)
         with pytest.raises(ConfigError, match="add --yes"):
             await ensure_settings(joining, ())
-        assert shown in capsys.readouterr().out
+        # Only a language model's default, which this federation lacks, has the weights behind that line.
+        assert "".join(each for each in shown.splitlines(True) if SMALL_SITE not in each) in capsys.readouterr().out
         assert not list(copy.parent.glob("*/*.arrow"))
         data = settings_of(WorkerConfig, await ensure_settings(replace(joining, yes=True), ())).data
     assert copy.exists()

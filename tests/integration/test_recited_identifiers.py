@@ -54,7 +54,7 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
         consent = capsys.readouterr().out
         with capture_logs() as logs:
             await work(settings_of(WorkerConfig, file))
-    assert ("needs 100" in consent, "easier to list" in consent) == (False, True)
+    assert ("needs 100" in consent, "may reveal more of them" in consent) == (False, True)
     assert sum(entry["event"].startswith(LINE) for entry in logs) == 1
     assert "gives away" not in Path("a/egress.jsonl").read_text()
 

@@ -65,3 +65,13 @@ def test_the_range_holds_the_measured_result_of_entity_recognition():
     config = config_of(model__task="token-classification", model__labels=["O", "B-gene", "I-gene"])
     low, high = expected(replace(inputs_of(9, 2400, 3, 384), config=config))
     assert low <= scores["own-8"] / scores["default"] <= high
+
+
+@pytest.mark.parametrize(("records", "epsilon", "nearest"), [(2400, 8, 2000), (12000, 8, 10000), (12000, 1, 2000)])
+def test_a_language_model_gets_the_nearest_measurement(records, epsilon, nearest):
+    inputs = replace(inputs_of(6, records, 2, 384), config=config_of(model__task="causal-lm"))
+    forecast = forecast_sums(inputs, PrivacyPolicy(epsilon=epsilon))
+    measured = forecast.to_json()["nearest_measurement"]
+    assert measured["records"] == nearest
+    assert measured["own_noise"] < measured["without_budget"]
+    assert f"{100 * measured['own_noise']:.0f} % of its answers wholly right" in forecast.sentence

@@ -1,0 +1,119 @@
+"""Federations and baselines of a language model on the testbed (testbed.py), for the other benchmarks.
+
+A federated arm is `default`, which is what `raflora init` writes, or `fedavg RATE`, which is the mean of factors at the
+smallest site's rank, with AdamW. It takes further words:
+
+  secure          with secure aggregation
+  NAME=VALUE      a changed setting or constant, such as `training.replay=false` or `unit_rows=0`
+  then=PASSES     when the run has finished, the operator continues it up to so many
+
+Transfers take no time.
+"""
+
+import tomllib
+from collections.abc import Sequence
+from dataclasses import replace
+from math import ceil
+from typing import Any
+
+from benchmarks import testbed
+from benchmarks.real_sources import Record
+from benchmarks.testbed_sites import TASK, Testbed
+from raflora.common.recipe.defaults import RECIPE_5
+from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.defaults import default_settings, round_lengths
+from raflora.coordinator.federation.requests import ChangeTraining
+from raflora.coordinator.federation.step import step
+from raflora.coordinator.manifest import Manifest, training_of
+from raflora.simulation.data.population import SimulatedClient
+from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
+from raflora.simulation.engine.local_pass import SimulatedSite
+from raflora.simulation.engine.personalization import FinishedFederation
+from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter, interpolated, untrained
+from raflora.worker.agent.personalization.recipe import local_only, single_run
+
+PASSES = 3
+HOLDOUT = 0.1  # of a site's records, as by default
+_THEN = "then="
+
+
+def federate(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -> FinishedFederation:
+    """Run all rounds of a federated arm. If it is evaluated, the checkpoint has its best adapter, which sites get."""
+    manifest = manifest_of(bed, kind, words, global_rank)
+    sites = [replace(site, rank=min(site.rank, manifest.adapter.global_rank)) for site in bed.sites]
+    sites = [replace(site, validation=site.validation[: ceil(HOLDOUT * site.num_examples)]) for site in sites]
+    setup = Setup(manifest, sites, bed.work)
+    checkpoint = initialize_federation(setup).checkpoint
+    evaluated = {}
+    continued = [float(word.removeprefix(_THEN)) for word in words if word.startswith(_THEN)]
+    while not checkpoint.is_over:
+        checkpoint = publish_next(setup, checkpoint).checkpoint
+        if checkpoint.state.is_evaluation_due:
+            evaluated[checkpoint.state.round] = checkpoint.adapter
+        if checkpoint.state.has_finished and continued:
+            request = ChangeTraining(training_of(manifest.training), {}, passes=continued.pop())
+            checkpoint = replace(checkpoint, state=step(checkpoint.state, request, checkpoint.now).state)
+    if checkpoint.state.is_paused:
+        raise SystemExit(f"{kind}: {checkpoint.state.pause_reason}")
+    best = checkpoint.state.best
+    return FinishedFederation(setup, replace(checkpoint, adapter=evaluated[best.round]) if best else checkpoint)
+
+
+def manifest_of(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -> Manifest:
+    """Return the manifest of a federated arm."""
+    settings = _settings(bed, kind, words, global_rank)
+    settings["adapter"]["target_modules"] = ["all-linear"]
+    settings["model"] = {"base_model": "testbed", "task": TASK}
+    settings["rounds"] = {"min_clients": min(3, len(bed.sites)), "passes": PASSES}
+    settings["rounds"] |= tomllib.loads(round_lengths(TASK)) if kind == "default" else {}
+    constants = []
+    for name, change in tomllib.loads(
+        "\n".join(word for word in words if "=" in word and not word.startswith(_THEN))
+    ).items():
+        if name in settings:
+            settings[name] |= change
+        else:
+            constants.append(f"{name}={change}")
+    if settings["rounds"].get("max_passes", 0) <= settings["rounds"]["passes"]:  # no evaluation could extend the run
+        settings["rounds"].setdefault("evaluate_every", 0)
+    config = CoordinatorConfig.model_validate({"name": "testbed", **settings})
+    manifest = Manifest.of(config, bed.work.spec, bed.work.base_model_digest)
+    return replace(manifest, recipe_name=" ".join([manifest.recipe_name or "1", *constants]))
+
+
+def _settings(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -> dict[str, dict[str, Any]]:
+    if kind == "fedavg":
+        return {
+            "adapter": {"global_rank": min(site.rank for site in bed.sites)},
+            "aggregation": {"method": "fedit"},
+            "training": {"learning_rate": float(words[0]), "batch_size": RECIPE_5.batch_size, "local_epochs": 1},
+        }
+    return default_settings(global_rank, TASK, masked="secure" in words)
+
+
+def trained_alone(
+    bed: Testbed, site: SimulatedClient, rate: float, *, steps: int, core_rank: int = 0, checkpoints: int = 1
+) -> list[SiteAdapter]:
+    """Train one site from the base model: plain LoRA with AdamW or, with a `core_rank`, the default's task.
+
+    Returns so many evenly spaced checkpoints, of which the last is the run's end.
+    """
+    plan = manifest_of(bed, "default", (), core_rank or site.rank).plan(1, "")
+    stage = single_run(replace(plan, seed=0), rate, steps)
+    start = untrained(bed.work.spec, rank=site.rank, global_rank=core_rank or site.rank)
+    task = SimulatedSite(bed.work, site).task_for(start, stage if core_rank else local_only(stage))
+    earlier = tuple(steps * number // checkpoints for number in range(1, checkpoints))
+    update = bed.work.train(replace(task, checkpoint_steps=earlier))
+    return [interpolated(start, each, 1.0) for each in (*update.checkpoints, update.adapter)]
+
+
+def pairs_by_site(model: str, records: Sequence[Record], count: int | None = None) -> dict[str, list[testbed.Pair]]:
+    """Return the tokens of the first `count` short records, or of all, by site."""
+    pairs = testbed.tokenized([each.prompt for each in records], [each.response for each in records], model)
+    short = [(each.site, pair) for each, pair in zip(records, pairs, strict=True) if testbed.is_short(pair)]
+    if count and len(short) < count:
+        raise SystemExit(f"the source has {len(short)} short records, but {count} are needed")
+    sites: dict[str, list[testbed.Pair]] = {}
+    for site, pair in short[:count]:
+        sites.setdefault(site, []).append(pair)
+    return sites
