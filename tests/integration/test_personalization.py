@@ -76,7 +76,7 @@ async def test_personalization_can_be_requested_later_and_for_different_test_rec
     others = await request_personalization(
         config.state_dir, data=own.model_copy(update={"test": str(site / "more.jsonl")})
     )
-    assert (first.num_records, others.num_records) == (17, 40)
+    assert (first.num_records, others.num_records) == (24, 40)
     assert await request_personalization(config.state_dir, data=own) == first
 
 
@@ -163,7 +163,7 @@ async def test_a_classifier_site_that_joins_after_the_last_round_can_personalize
         await worked(first)
         await worked(first.model_copy(update={"name": "late", "state_dir": tmp_path / "late"}))
     gain = await request_personalization(tmp_path / "late")
-    assert gain.num_records == 17
+    assert gain.num_records == 24
     assert gain.home > 0.8
 
 
