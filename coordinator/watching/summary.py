@@ -275,9 +275,7 @@ def _leakage_sentences(
             is_joint = False
         alone = "Each site can run `raflora audit` on its state folder"
         how = "`raflora audit --all-sites` requests it" if is_joint else alone
-        writes_text = state.has_finished and task_spec(config.model.task).writes_text
-        own = "Ask each site how many of its identifiers the adapter gives away. " if writes_text else ""
-        yield f"Leakage test: no result. {own}{how}."
+        yield f"Leakage test: no result. {how}."
     if not tests and state.has_finished and number != state.adapter_round:
         yield f"That tests round {state.adapter_round}; for an export of round {number}, sites run {_AUDIT_EXPORT}."
 
