@@ -49,8 +49,8 @@ from raflora.worker.trainer.dp.per_sample_gradients import example_gradients
 from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import ClippedGradients, train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, put_lora, read_update, spec_of, write_adapter
-from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments
 from raflora.worker.trainer.model.task_files import read_drift, read_remainder, read_slice
+from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.training import TrainingOptions, train
@@ -224,8 +224,9 @@ def _train(model: AdaptedModel, request: Train, variant: Variant, given: argpars
         own, remainder, drift = (read(request, model.spec) for read in (read_slice, read_remainder, read_drift))
         has_core = bool(request.extra_core_rank) and not variant.uses_dp_sgd
         write_adapter(model, own, scaling=request.scaling, remainder=remainder, has_extra_core=has_core, drift=drift)
-        if request.sends_moments:
-            collect_moments(model.remainder)
+        moments = InputMoments(model) if request.sends_moments else None
+        if moments:
+            how["options"] = moments.added_to(how["options"])
         if request.trains_core:
             summed = Summed(examples, [[number] for number in range(len(examples))], collator)
             values = clipped_sum(model, summed, SumRequest(Query.GRADIENTS, 1.0), given.batch, report)
@@ -244,7 +245,7 @@ def _train(model: AdaptedModel, request: Train, variant: Variant, given: argpars
                 _held = ClippedGradients(model, collator, collected, 1)._gradients(examples[:1])
                 found["one example's gradients"] = meter.live_bytes - before
     update = read_update(model, extra_core_rank=request.extra_core_rank)
-    update = replace(update, tensors={**update.tensors, **collected_moments(model.remainder, lambda _: None)})
+    update = replace(update, tensors={**update.tensors, **(moments.factors() if moments else {})})
     return {"upload": len(encode(update, WireDtype(request.wire_dtype)))} | found
 
 

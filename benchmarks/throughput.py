@@ -28,9 +28,9 @@ from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.trainer.dry_run import put_adapter
 from raflora.worker.trainer.model.adapter import load_model
-from raflora.worker.trainer.model.core_with_slice import collect_moments
+from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
 from raflora.worker.trainer.quiet import silence_libraries
-from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import ModelOrder
 
 RANK = 8
@@ -92,10 +92,10 @@ def _worker(folder: Path, chats: Path, *, global_rank: int, by_length: bool) -> 
     preparation = model.task.prepare(folder, model.base, (), config)
     examples = preparation.examples(list(read_rows(chats)), is_training=True).examples
     put_adapter(model, RANK, global_rank - RANK, has_extra_core=True)
-    collect_moments(model.remainder)
+    options = InputMoments(model).added_to(TrainingOptions())
     plan = TrainingPlan(1e-4, 0, 1.0, BATCH, 0.0, 1.0, 0, 0, muon_step=0.01, uses_moments=True)
     began = time.process_time()
-    train(model, examples, plan, collator=preparation.collator, report=lambda *_: None)
+    train(model, examples, plan, collator=preparation.collator, report=lambda *_: None, options=options)
     seconds = time.process_time() - began
     return Pass(sum(label >= 0 for example in examples for label in example["labels"]), seconds)
 

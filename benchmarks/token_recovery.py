@@ -35,12 +35,12 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import Example
-from raflora.worker.trainer.measuring.basis_sketch import collect_sketch
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
-from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
+from raflora.worker.trainer.moments_and_sketches.basis_sketch import collect_sketch
+from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
 from raflora.worker.trainer.quiet import silence_libraries
-from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import ModelOrder
 
 MODEL = "distilbert/distilgpt2"
@@ -164,9 +164,9 @@ def sent_by(model: AdaptedModel, records: Sequence[Example]) -> Sent:
 
     def run(plan: TrainingPlan) -> dict[str, Array]:
         write_adapter(model, own, scaling=1.0, remainder=rest, has_extra_core=True)
-        collect_moments(model.remainder)
-        train(model, records[: NUM_RECORDS // 3], plan, **options)
-        return collected_moments(model.remainder, lambda _: None)
+        moments = InputMoments(model)
+        train(model, records[: NUM_RECORDS // 3], plan, options=moments.added_to(TrainingOptions()), **options)
+        return moments.factors()
 
     with withholds_nothing():
         first_moments = run(replace(PLAN, learning_rate=0.0, muon_step=0.0))[name_of_moments(FIRST)]

@@ -86,6 +86,17 @@ CALLED_ONLY_IN: Mapping[tuple[str, ...], tuple[str, ...]] = {
     ("*.heartbeat",): ("worker/agent/lease.py",),
 }
 
+# Input moments and basis sketches reveal tokens, and no default uses them. Each of their parts has one importer.
+ONE_IMPORTER: Mapping[str, str] = {
+    "worker/trainer/moments_and_sketches/": "worker/trainer/process.py",
+    "worker/agent/tasks/basis_sketch.py": _RUNNER,
+    "coordinator/moments_and_sketches/data_bases.py": "coordinator/global_adapter/publishing.py",
+    "coordinator/moments_and_sketches/missing_moments.py": "coordinator/global_adapter/merging.py",
+    "coordinator/moments_and_sketches/overlap.py": "coordinator/servicers/admin.py",
+    "coordinator/moments_and_sketches/sketch_uploads.py": "coordinator/incoming/intake.py",
+}
+_RUN_EVERY_PART = ("simulation/", "worker/trainer/self_test/")
+
 PURE = "coordinator/federation/*"
 # The state machine shares the wire's typed errors, the formatting of sizes, the rules of secure aggregation, and the
 # arithmetic of class counts and of rounds.
@@ -342,6 +353,18 @@ def sending_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
             for calls, patterns in CALLED_ONLY_IN.items():
                 if _matches(name, calls) and not _matches(source.path, patterns):
                     yield Breach(source.path, line, f"{name} is called only in {', '.join(patterns)}")
+
+
+def importer_breaches(sources: Sequence[Source]) -> Iterator[Breach]:
+    """Yield the imports of a file or folder in ONE_IMPORTER by any other file than its importer."""
+    by_module = {source.module: source for source in sources}
+    for source in sources:
+        for found in imports_of(source):
+            target = target_of(found, by_module)
+            for part, importer in ONE_IMPORTER.items():
+                is_allowed = source.path.startswith((part, importer, *_RUN_EVERY_PART))
+                if target and by_module[target].path.startswith(part) and not is_allowed:
+                    yield Breach(source.path, found.line, f"only {importer} imports {part}")
 
 
 def assignment_breaches(sources: Iterable[Source]) -> Iterator[Breach]:

@@ -69,6 +69,11 @@ def test_only_the_task_runner_and_the_notices_send() -> None:
     _hold(rules.sending_breaches(PRODUCT))
 
 
+def test_moments_and_sketches_have_one_importer() -> None:
+    _hold(rules.importer_breaches(PRODUCT))
+    assert all(any(source.path.startswith(part) for source in PRODUCT) for part in rules.ONE_IMPORTER)
+
+
 def test_there_is_one_assignment_per_line() -> None:
     _hold(rules.assignment_breaches(PRODUCT))
 
@@ -287,6 +292,13 @@ def test_a_trainer_that_imports_the_agent_is_caught() -> None:
 def test_a_task_kind_that_sends_or_spends_is_caught(line: str) -> None:
     assert len(_sentences(rules.sending_breaches([parse("worker/agent/tasks/leakage.py", line)]))) == 1
     assert not _sentences(rules.sending_breaches([parse("worker/agent/tasks/runner.py", line)]))
+
+
+def test_a_second_importer_of_moments_is_caught() -> None:
+    moments = parse("worker/trainer/moments_and_sketches/whitening.py", "")
+    line = "from raflora.worker.trainer.moments_and_sketches.whitening import InputWhitening"
+    assert len(_sentences(rules.importer_breaches([moments, parse("worker/trainer/training.py", line)]))) == 1
+    assert not _sentences(rules.importer_breaches([moments, parse("worker/trainer/process.py", line)]))
 
 
 def test_two_assignments_on_a_line_are_caught_unless_they_depend_on_each_other() -> None:

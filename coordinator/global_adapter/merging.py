@@ -60,9 +60,9 @@ from raflora.coordinator.global_adapter.module_jobs import (
 )
 from raflora.coordinator.global_adapter.server_momentum import stored_momentum
 from raflora.coordinator.manifest import Manifest, transfers_changes
+from raflora.coordinator.moments_and_sketches.missing_moments import with_missing_moments
 from raflora.coordinator.round_phases import PhaseTimer
 from raflora.coordinator.secure_aggregation.merging import masked_merge
-from raflora.coordinator.secure_aggregation.roster import roster_of
 from raflora.coordinator.stores.blobs import FileBlobs
 
 _FEW_DIRECTIONS = 32  # with more stacked directions, the time is spent in numpy, which releases the GIL
@@ -182,7 +182,7 @@ def merge(
                     replica = base.after(Patch(base.digest, patch), following, aggregated.change_bounds)
     except np.linalg.LinAlgError as error:
         raise NotFinite(f"round {command.number}: the singular values did not converge: {error}") from error
-    report = _with_missing_moments(aggregated.report, command, manifest, blobs)
+    report = with_missing_moments(aggregated.report, command, manifest, blobs)
     seconds = time.perf_counter() - started
     change = None
     if command.measures_change:
@@ -226,17 +226,6 @@ def relative_change(previous: Path, adapter: Adapter, manifest: Manifest) -> flo
             right = np.vstack([new.lora_A, old.lora_A])
             square += float(np.vdot(left.T @ left, right @ right.T))
     return round(sqrt(max(0.0, square) / sum(module.out_features for module in manifest.spec.modules)), 3)
-
-
-def _with_missing_moments(report: RoundReport, command: Aggregate, manifest: Manifest, blobs: FileBlobs) -> RoundReport:
-    """Add to the report how many of the round's updates were merged without input moments."""
-    if not manifest.adapter.merges_by_moments:
-        return report
-    senders = [each.client_id for each in command.inputs if manifest.has_moments(each.rank, each.update.size_bytes)]
-    if senders and command.masked is not None:  # all vectors of a sum have the same size
-        roster = roster_of(manifest, command.masked, blobs, command.head)
-        senders = [name for name in senders if roster.member(name).has_moments]
-    return replace(report, lacks_moments=not senders, updates_without_moments=len(command.inputs) - len(senders))
 
 
 def _job_of(command: Aggregate, manifest: Manifest, levels: tuple[int, ...], blobs: FileBlobs) -> AggregationJob:

@@ -23,7 +23,6 @@ from raflora.coordinator.federation.rounds import SecureSum
 from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.state import Membership, State
 from raflora.coordinator.federation.step import Aggregate, SumReports, SumStatistics, pending
-from raflora.coordinator.global_adapter.data_bases import compute_bases
 from raflora.coordinator.global_adapter.head_exchange import compute_head
 from raflora.coordinator.global_adapter.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
 from raflora.coordinator.global_adapter.restored_head import restore_head
@@ -31,6 +30,7 @@ from raflora.coordinator.global_adapter.slices import published_form, read_globa
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
+from raflora.coordinator.moments_and_sketches.data_bases import compute_bases
 from raflora.coordinator.secure_aggregation.report_sum import sum_reports
 from raflora.coordinator.watching.participation import record_with_passes
 

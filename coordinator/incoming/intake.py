@@ -38,12 +38,12 @@ from raflora.coordinator.incoming.updates import (
     ChangeUploads,
     ExpectedUpdates,
     MaskedUpdates,
-    SketchUploads,
     StatisticsUploads,
     UnmaskedUpdates,
 )
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import transfers_changes
+from raflora.coordinator.moments_and_sketches.sketch_uploads import SketchUploads
 from raflora.coordinator.stores.object_store.delivery import Delivery
 from raflora.coordinator.stores.uploads import ChunkReceiver, Upload
 

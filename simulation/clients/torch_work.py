@@ -39,10 +39,11 @@ from raflora.worker.data.loading import Example
 from raflora.worker.trainer.dp.sums import SUM_BATCH, Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.general_chat import general_chat
-from raflora.worker.trainer.measuring.basis_sketch import collect_sketch
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, text_terms
 from raflora.worker.trainer.measuring.head_statistics import collect_statistics
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
+from raflora.worker.trainer.moments_and_sketches.basis_sketch import collect_sketch
+from raflora.worker.trainer.moments_and_sketches.input_moments import train_slice_with_moments
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.replay.source import ReplaySource
 from raflora.worker.trainer.replay_step import Conversations
@@ -103,7 +104,6 @@ class TorchWork:
             collator=self._examples.collator,
             extra_core_rank=task.extra_core_rank,
             uses_dp_sgd=task.privacy is not None,
-            sends_moments=task.sends_moments,
         )
         checkpoints: dict[int, Adapter] = {}
         kept = KeptMomentum(task.momentum)
@@ -114,8 +114,9 @@ class TorchWork:
 
         replay = self.conversations_of(task.client) if task.plan.uses_replay and task.privacy is None else None
         options = _options_of(task, self._last, kept, replay)
+        trains = train_slice_with_moments if task.sends_moments else train_slice
         try:
-            update, outcome = train_slice(self._model, own, _training_of(task), report=keep, options=options)
+            update, outcome = trains(self._model, own, _training_of(task), report=keep, options=options)
         except Diverged as error:
             raise WorkDiverged(str(error)) from error
         train_loss = outcome.metrics["train_loss"]

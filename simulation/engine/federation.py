@@ -69,12 +69,12 @@ from raflora.coordinator.federation.state import Phase, Profile, State
 from raflora.coordinator.federation.step import Aggregate, SumStatistics, pending, step
 from raflora.coordinator.federation.transitions.deadlines import upload_by
 from raflora.coordinator.federation.transitions.due import next_deadline
-from raflora.coordinator.global_adapter.data_bases import mean_sketch, unmasked_sketch, with_bases
 from raflora.coordinator.global_adapter.head_exchange import NoHead, publication, solve_head, summed
 from raflora.coordinator.global_adapter.merging import change_rule, finish_round
 from raflora.coordinator.global_adapter.noised_sums import after_head_sum, step_of, sum_request
 from raflora.coordinator.global_adapter.server_momentum import momentum_of
 from raflora.coordinator.manifest import Manifest, transfers_changes
+from raflora.coordinator.moments_and_sketches.data_bases import mean_sketch, unmasked_sketch, with_bases
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import (
     BaseChange,

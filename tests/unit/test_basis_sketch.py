@@ -11,13 +11,13 @@ from transformers import GPT2Config, GPT2LMHeadModel, set_seed
 from raflora.common.lora.adapter import Adapter, Factors, ModuleShape, initial_adapter, slice_adapter
 from raflora.common.lora.basis_sketch import initial_factors
 from raflora.common.lora.core_matrix import directions, directions_of, prepare_for_core_training
-from raflora.coordinator.global_adapter.data_bases import mean_sketch
+from raflora.coordinator.moments_and_sketches.data_bases import mean_sketch
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import load_data
-from raflora.worker.trainer.measuring.basis_sketch import collect_sketch
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
-from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments
-from raflora.worker.trainer.training import train
+from raflora.worker.trainer.moments_and_sketches.basis_sketch import collect_sketch
+from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
+from raflora.worker.trainer.training import TrainingOptions, train
 
 pytestmark = pytest.mark.torch
 
@@ -94,9 +94,10 @@ def moments_after(site, memory_batch, **plan):
     whole = Adapter(prepare_for_core_training(initial_adapter(model.spec, 8, seed=0)).modules, {})
     own = slice_adapter(whole, 2, scaling=1.0)
     write_adapter(model, own, scaling=1.0, remainder=remainder_above(whole, 2), has_extra_core=True)
-    collect_moments(model.remainder)
-    train(model, examples, dataclasses.replace(ONE_STEP, **plan), memory_batch=memory_batch, **options)
-    return collected_moments(model.remainder, lambda _: None)
+    moments = InputMoments(model)
+    whitened = moments.added_to(TrainingOptions(memory_batch))
+    train(model, examples, dataclasses.replace(ONE_STEP, **plan), options=whitened, **options)
+    return moments.factors()
 
 
 @pytest.mark.parametrize("plan", [{}, {"lora_dropout": 0.1}], ids=["fused", "with hooks"])

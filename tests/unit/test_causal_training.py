@@ -324,7 +324,7 @@ def test_training_and_evaluation_make_no_network_calls(folder: Path, monkeypatch
 
 def test_a_round_computes_shared_tokens_once_and_has_the_same_loss(tmp_path: Path) -> None:
     site = site_of(tiny_llama(tmp_path, width=128), prompt_template="Solve this problem step by step: {prompt}")
-    task = SliceTask(site.start(), 1.0, {}, {}, PLAN, site.data.train, site.preparation.collator, 0, False, False)
+    task = SliceTask(site.start(), 1.0, {}, {}, PLAN, site.data.train, site.preparation.collator, 0, False)
     with FlopCounterMode(display=False) as shared:
         _, outcome = train_slice(site.model, task, train, report=lambda *_: None)
     with FlopCounterMode(display=False) as whole:

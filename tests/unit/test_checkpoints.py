@@ -26,11 +26,12 @@ from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.measuring.head_statistics import collect_statistics
 from raflora.worker.trainer.model.adapter import load_model
+from raflora.worker.trainer.moments_and_sketches.input_moments import train_slice_with_moments
 from raflora.worker.trainer.progress import Stopped
 from raflora.worker.trainer.record_digest import digest_of_data, digest_of_records
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.time_limit import StopInTime
-from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import Privacy
 
 pytestmark = pytest.mark.torch
@@ -62,9 +63,8 @@ def training_of(task, folder, *, has_cursor=False, privacy=None, options="plain"
     plan = replace(manifest.plan(1, "ada"), batch_size=8, local_epochs=2.0, epoch_parts=0)
     data = work._examples
     rank = manifest.extra_core_rank
-    own = SliceTask(
-        given.adapter, 1.0, given.remainder, {}, plan, data.train, data.collator, rank, bool(privacy), plan.uses_moments
-    )
+    own = SliceTask(given.adapter, 1.0, given.remainder, {}, plan, data.train, data.collator, rank, bool(privacy))
+    slice_training = train_slice_with_moments if plan.uses_moments else train_slice
     blocks = round_blocks(Cursor(), plan, len(data.train)) if has_cursor else None
 
     def run(name, until=None, memory_batch=4, data_digest=""):
@@ -73,7 +73,7 @@ def training_of(task, folder, *, has_cursor=False, privacy=None, options="plain"
         trains = partial(train, blocks=blocks, checkpoints=Checkpoints(files))
         if privacy:
             trains = partial(train_with_dp_sgd, privacy=privacy, checkpoints=files)
-        update, outcome = train_slice(work._model, own, trains, memory_batch=memory_batch, report=steps)
+        update, outcome = slice_training(work._model, own, trains, options=TrainingOptions(memory_batch), report=steps)
         return encode(update), pytest.approx(outcome.metrics["train_loss"]), steps[-1] - steps[0]
 
     return run
@@ -118,18 +118,7 @@ def test_a_short_batch_within_a_round_trains_like_one_at_its_end(task, tmp_path)
         blocks = round_blocks(Cursor(), plan, len(examples))
         trains = partial(train, blocks=blocks, stop=StopInTime(TimeLimit(0.0), block_ends=blocks.stops))
         rank = manifest.extra_core_rank
-        own = SliceTask(
-            given.adapter,
-            1.0,
-            given.remainder,
-            {},
-            plan,
-            examples,
-            work._examples.collator,
-            rank,
-            False,
-            plan.uses_moments,
-        )
+        own = SliceTask(given.adapter, 1.0, given.remainder, {}, plan, examples, work._examples.collator, rank, False)
         update, outcome = train_slice(work._model, own, trains, memory_batch=2, report=lambda *_: None)
         return np.concatenate([[outcome.metrics["train_loss"]], *(each.ravel() for each in update.tensors.values())])
 

@@ -22,11 +22,11 @@ from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.custom.plan_overrides import applying_plan
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
-from raflora.worker.trainer.model.core_with_slice import collect_moments
+from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
+from raflora.worker.trainer.moments_and_sketches.whitening import InputWhitening, whitening_matrices
 from raflora.worker.trainer.optim import muon
 from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
-from raflora.worker.trainer.optim.whitening import InputWhitening, whitening_matrices
-from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training import TrainingOptions, train
 
 pytestmark = pytest.mark.torch
 
@@ -54,12 +54,19 @@ def start(model, gain=1.0, drift=NO_DRIFT):
     return own
 
 
-def trained(model, plan, memory_batch=None, gain=1.0, drift=NO_DRIFT, *, sends_moments=False):
+def trained(model, plan, memory_batch=None, gain=1.0, drift=NO_DRIFT):
     start(model, gain, drift)
-    if sends_moments:
-        collect_moments(model.remainder)
     train(model, EXAMPLES, plan, collator=default_data_collator, memory_batch=memory_batch, report=lambda *_: None)
     return read_adapter(model)
+
+
+def whitened(model, plan, memory_batch=None):
+    """Return the trained cores, and the sums for their input moments."""
+    start(model, 1.0, NO_DRIFT)
+    moments = InputMoments(model)
+    options = moments.added_to(TrainingOptions(memory_batch))
+    train(model, EXAMPLES, plan, collator=default_data_collator, options=options, report=lambda *_: None)
+    return cores_of(read_adapter(model)), torch.stack(list(moments.sums.values()))
 
 
 def cores_of(adapter):
@@ -94,11 +101,11 @@ def test_a_whitened_step_is_orthogonal_for_the_whitened_inputs_whatever_the_micr
     order = replace(DISTILBERT_ORDER, target_modules=("out_lin",))  # the first queries and values are not whitened
     model = load_model(ModelConfig(path=str(model.folder), device="cpu", offline=True), order)
     plan = replace(FROZEN, uses_moments=True, muon_step=0.05 * FIRST.data_bases_step / FIRST.whitened_step)
-    cores = cores_of(trained(model, plan, sends_moments=True))
-    whitening = whitening_matrices(torch.stack([each.products for each in model.remainder])).numpy()
+    cores, sums = whitened(model, plan)
+    whitening = whitening_matrices(sums).numpy()
     np.testing.assert_allclose(np.linalg.norm(cores @ np.linalg.inv(whitening), 2, axis=(1, 2)), 0.05, rtol=0.25)
     assert np.linalg.norm(cores) < 0.9 * np.linalg.norm(cores_of(trained(model, FROZEN)))
-    np.testing.assert_allclose(cores_of(trained(model, plan, memory_batch=2, sends_moments=True)), cores, atol=2e-4)
+    np.testing.assert_allclose(whitened(model, plan, memory_batch=2)[0], cores, atol=2e-4)
 
 
 def test_a_site_that_withholds_its_moments_does_not_shape_its_cores_by_them(model):

@@ -15,8 +15,8 @@ from raflora.common.lora.adapter import initial_adapter
 from raflora.coordinator.servicers.handshake import handshake_response
 from raflora.worker.agent.transport.wire_messages import handshake_result_of
 from raflora.worker.config import DataConfig, ModelConfig, SitePolicy, WorkerConfig
-from raflora.worker.trainer.measuring.basis_sketch import collect_sketch
 from raflora.worker.trainer.model.adapter import load_model, write_adapter
+from raflora.worker.trainer.moments_and_sketches.basis_sketch import collect_sketch
 
 pytestmark = pytest.mark.torch
 

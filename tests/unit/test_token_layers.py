@@ -19,12 +19,12 @@ from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import LocalData
 from raflora.worker.trainer.activation_cache import keep_frozen
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
-from raflora.worker.trainer.measuring.basis_sketch import collect_sketch
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
-from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments
+from raflora.worker.trainer.moments_and_sketches.basis_sketch import collect_sketch
+from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.tasks.task import ModelError
-from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import Privacy
 
 pytestmark = pytest.mark.torch
@@ -151,15 +151,15 @@ def records(count=8):
 
 def round_of(model, examples, collator, *, whitens=True, **plan):
     """Return the sketch, the update and the moments of one step."""
-    options = {"collator": collator, "memory_batch": None, "report": lambda *_: None}
+    options = {"collator": collator, "report": lambda *_: None}
     step = dataclasses.replace(PLAN, local_steps=1, batch_size=8, muon_step=0.05, uses_moments=whitens, **plan)
     start = Adapter(prepare_for_core_training(initial_adapter(model.spec, 4, seed=0)).modules, {})
     write_adapter(model, start, scaling=1.0)
-    sketch = collect_sketch(model, examples, step, 6, **options)
+    sketch = collect_sketch(model, examples, step, 6, memory_batch=None, **options)
     write_adapter(model, start, scaling=1.0, has_extra_core=True)
-    collect_moments(model.remainder)
-    train(model, examples, step, **options)
-    return sketch, read_adapter(model), collected_moments(model.remainder, lambda _: None)
+    moments = InputMoments(model)
+    train(model, examples, step, options=moments.added_to(TrainingOptions()), **options)
+    return sketch, read_adapter(model), moments.factors()
 
 
 def described(model, sketch, moments):
@@ -201,7 +201,7 @@ def changed_layers(model, privacy=None, **plan):
     start = Adapter(random_adapter(model.spec, 4).modules, {})
     drift = {name_of_core(name): np.full((4, 4), 0.01, np.float32) for name in model.layers if "corrects_drift" in plan}
     steps = dataclasses.replace(PLAN, local_steps=2, batch_size=4, weight_decay=0.1, **plan)
-    task = SliceTask(start, 1.0, {}, drift, steps, records(), preparation_of(model).collator, 4, bool(privacy), False)
+    task = SliceTask(start, 1.0, {}, drift, steps, records(), preparation_of(model).collator, 4, bool(privacy))
     trains = partial(train_with_dp_sgd, privacy=privacy) if privacy else train
     update, _ = train_slice(model, task, trains, memory_batch=None, report=lambda *_: None)
     return {

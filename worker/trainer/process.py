@@ -31,7 +31,6 @@ from raflora.common.errors import ConfigError, InvalidRequest, RafloraError
 from raflora.common.lora import codec
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import HeadStatistics, output_layer_for
-from raflora.common.lora.moments import split_moments
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import Query, SumRequest
@@ -461,7 +460,6 @@ class _Trainer:
         from raflora.worker.trainer.dp.training import training_for  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import read_adapter  # noqa: PLC0415
         from raflora.worker.trainer.optim.kept_momentum import momentum_in  # noqa: PLC0415
-        from raflora.worker.trainer.slice_training import train_slice  # noqa: PLC0415
         from raflora.worker.trainer.time_limit import StopInTime  # noqa: PLC0415
         from raflora.worker.trainer.training import TrainingOptions  # noqa: PLC0415
 
@@ -491,7 +489,7 @@ class _Trainer:
             task = self._slice_task(request, session)
             with momentum_in(request.momentum, writes=self._is_first) as kept:
                 attempt = replace(options, memory_batch=micro_batch, momentum=kept)
-                return train_slice(session.model, task, train, report=progress, options=attempt)
+                return _slice_training(request)(session.model, task, train, report=progress, options=attempt)
 
         try:
             (update, outcome), micro_batch = session.training.fit(
@@ -529,8 +527,7 @@ class _Trainer:
         reach("result.writing")
         if self._is_first:
             given = read_slice(request, session.model.spec)
-            trained, _ = split_moments(update)
-            warn_if_unchanged(given, trained, request.plan, round_number=request.round, advice=_WHAT_TO_CHECK)
+            warn_if_unchanged(given, update, request.plan, round_number=request.round, advice=_WHAT_TO_CHECK)
             write = write_durably if request.keeps_steps else Path.write_bytes  # a lost round is trained again
             write(Path(request.update_path), content)
         reach("result.written")
@@ -549,7 +546,6 @@ class _Trainer:
             collator=session.preparation.collator,
             extra_core_rank=request.extra_core_rank,
             uses_dp_sgd=request.privacy is not None,
-            sends_moments=request.sends_moments,
         )
 
     def _plan_for(self, request: Train, session: _Session) -> TrainingPlan:
@@ -643,7 +639,7 @@ class _Trainer:
 
     def _sketch(self, request: Sketch) -> Collected:
         from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
-        from raflora.worker.trainer.measuring.basis_sketch import collect_sketch  # noqa: PLC0415
+        from raflora.worker.trainer.moments_and_sketches.basis_sketch import collect_sketch  # noqa: PLC0415
 
         session = self._load_slice(request.given)
         if session.config.evaluator:
@@ -864,6 +860,13 @@ class _Trainer:
         if self._session is None:
             raise InvalidRequest(f"trainer: {type(request).__name__} before Load")
         return self._session
+
+
+def _slice_training(request: Train) -> "Callable[..., tuple[Adapter, WorkOutcome]]":
+    from raflora.worker.trainer.moments_and_sketches.input_moments import train_slice_with_moments  # noqa: PLC0415
+    from raflora.worker.trainer.slice_training import train_slice  # noqa: PLC0415
+
+    return train_slice_with_moments if request.sends_moments else train_slice
 
 
 def _pin_prompting(session: _Session, request: Load) -> Prompting | None:

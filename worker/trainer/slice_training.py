@@ -9,7 +9,6 @@ from raflora.common.lora.remainder import Remainder
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.data.loading import Example
 from raflora.worker.trainer.model.adapter import AdaptedModel, read_update, write_adapter
-from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report, TrainingOptions, WorkOutcome
 
@@ -27,7 +26,6 @@ class SliceTask:
     collator: Collator
     extra_core_rank: int  # of the core matrices in the update; 0: it has none
     uses_dp_sgd: bool  # it leaves the core matrices at zero
-    sends_moments: bool
 
 
 def train_slice(
@@ -48,13 +46,6 @@ def train_slice(
         has_extra_core=trains_core,
         drift=task.drift,
     )
-    if task.sends_moments:  # only then are Muon's steps whitened, because a whitened core reveals the moments
-        collect_moments(model.remainder)
-    options = replace(options, shares_tokens=not task.sends_moments)  # the moments count every token
+    options = replace(options, shares_tokens=True)
     outcome = train(model, task.examples, task.plan, collator=task.collator, report=report, options=options)
-    update = read_update(model, extra_core_rank=task.extra_core_rank)
-    if not task.sends_moments:
-        return update, outcome
-    options.group.agree()
-    moments = collected_moments(model.remainder, options.group.add_up)
-    return replace(update, tensors={**update.tensors, **moments}), outcome
+    return read_update(model, extra_core_rank=task.extra_core_rank), outcome

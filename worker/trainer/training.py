@@ -39,13 +39,13 @@ from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
 from raflora.worker.trainer.loss_scale import kept_loss_scale
 from raflora.worker.trainer.model.adapter import AdaptedModel, freeze_token_layers, live_factors, set_dropout
-from raflora.worker.trainer.model.core_with_slice import fused_cores, moment_sums
+from raflora.worker.trainer.model.core_with_slice import fused_cores
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.model.shared_tokens import shared_tokens
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
+from raflora.worker.trainer.optim.muon import Whitening
 from raflora.worker.trainer.optim.step import StepOptions, muon_steps
-from raflora.worker.trainer.optim.whitening import InputWhitening
 from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.replay_step import Conversations, ReplayStep
 from raflora.worker.trainer.tasks.subsets import subset_of
@@ -124,6 +124,7 @@ class TrainingOptions:
     replay: Conversations | None = None
     shares_tokens: bool = False  # see shared_tokens.py; a probe repeats one example, and must measure the worst case
     momentum: KeptMomentum | None = None
+    whitening: Whitening | None = None  # it is checkpointed even if the plan does not use it
     class_counts: Sequence[int] = ()  # saves counting the labels for the logit adjustment
     stop: TrainerCallback | None = None  # it may end the training early
     checkpoints: Checkpoints | None = None
@@ -201,9 +202,7 @@ def _for_this_round(
 def _steps(
     trainer: Any, model: AdaptedModel, plan: TrainingPlan, options: TrainingOptions, full_loss: float
 ) -> Iterator[list[Resumable]]:
-    """A whitened core reveals its moments, so a site that withholds them, and collects none, does not whiten."""
-    sums = moment_sums(model.remainder)
-    whitening = InputWhitening(sums, options.group) if sums else None
+    whitening = options.whitening
     step = StepOptions(
         group=options.group,
         momentum=options.momentum,

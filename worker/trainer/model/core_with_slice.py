@@ -18,12 +18,9 @@ from torch.utils.hooks import RemovableHandle
 from raflora.common.lora.adapter import Array, Factors
 from raflora.common.lora.core_matrix import directions_of, name_of_core, strengths_of, with_remainder
 from raflora.common.lora.drift import Drift
-from raflora.common.lora.moments import factor_of, name_of_moments
 from raflora.common.lora.remainder import Remainder
 from raflora.common.recipe.versions import Recipe
-from raflora.common.system.blas import single_threaded_blas
-from raflora.worker.trainer.model.fused_core import FusedCore
-from raflora.worker.trainer.model.moment_sums import add_products
+from raflora.worker.trainer.model.fused_core import FusedCore, InputObserver
 
 _PLACE = "beside"  # the name of the submodule on the PEFT layer
 _CALL_VARIANTS = ("Linear", "Linear4bit", "Linear8bitLt")  # other layers of PEFT may ignore `lora_variant`
@@ -75,9 +72,8 @@ class CoreBeside:
         self._into = to_tensor(units.lora_A)
         self._out = to_tensor(units.lora_B)
         self._frozen = to_tensor(np.diag(strengths))
-        self.products: torch.Tensor | None = None  # the sum for the input moments, if they are collected
         self._is_token_layer = is_token_layer
-        self._added_to: torch.Tensor | None = None  # `products`, unless it must stay zero
+        self._observe: InputObserver | None = None
         self.parameter = place_core(layer, units.rank, to[0])
         self._core: _Core = getattr(layer, _PLACE)
         self._core.bases = self._into, self._out
@@ -90,10 +86,9 @@ class CoreBeside:
         """The core matrix K."""
         return Recipe.core_step * self.parameter
 
-    def collect_moments(self) -> None:
-        """Start a new sum. That of a token layer stays zero, which is sent as the identity and whitens nothing."""
-        self.products = torch.zeros_like(self.parameter.detach(), dtype=torch.float32)
-        self._added_to = None if self._is_token_layer(self.name) else self.products
+    def observe_inputs(self, observe: InputObserver) -> None:
+        """Call this function in every backward pass, but never in a token layer, whose inputs would list the tokens."""
+        self._observe = None if self._is_token_layer(self.name) else observe
 
     def remove(self) -> None:
         """Remove the forward hook. The parameter stays, because a custom script's optimizer may refer to it."""
@@ -108,7 +103,7 @@ class CoreBeside:
         if type(layer).__name__ not in _CALL_VARIANTS or not isinstance(layer.lora_dropout[name], nn.Identity):
             yield
             return
-        layer.lora_variant[name] = FusedCore(self._into, self._out, self._frozen, self.parameter, self._added_to)
+        layer.lora_variant[name] = FusedCore(self._into, self._out, self._frozen, self.parameter, self._observe)
         self._is_fused = True
         layer.cast_input_dtype_enabled = False  # or PEFT would copy the input to float32
         try:
@@ -127,8 +122,8 @@ class CoreBeside:
             self._into, self._out, self._frozen = (each.to(device) for each in (self._into, self._out, self._frozen))
         shared = functional.linear(inputs[0].to(self._into.dtype), self._into)
         hidden = self._mixed(shared)
-        if self._added_to is not None and hidden.requires_grad:
-            hidden.register_hook(partial(add_products, self._added_to, shared.detach()))  # type: ignore[no-untyped-call]
+        if self._observe is not None and hidden.requires_grad:
+            hidden.register_hook(partial(self._observe, shared.detach()))  # type: ignore[no-untyped-call]
         if output.dtype != hidden.dtype:
             return output + functional.linear(hidden, self._out).to(output.dtype)
         added = torch.addmm(output.flatten(0, -2), hidden.flatten(0, -2), self._out.T)
@@ -225,31 +220,6 @@ def freeze_cores(layers: Mapping[str, Any]) -> None:
 def trained_cores(added: Iterable[Removable]) -> dict[str, torch.Tensor]:
     """Return the trained core matrices by wire name. The result is empty if only slices are trained."""
     return {name_of_core(each.name): each.effective_core for each in added if isinstance(each, CoreBeside)}
-
-
-def collect_moments(added: Iterable[Removable]) -> None:
-    """Make the core matrices add up their inputs in every backward pass from now on, except in token layers."""
-    for each in added:
-        if isinstance(each, CoreBeside):
-            each.collect_moments()
-
-
-def moment_sums(added: Iterable[Removable]) -> dict[torch.Tensor, torch.Tensor]:
-    """Return the sums that are being collected, by the core's parameter."""
-    cores = (each for each in added if isinstance(each, CoreBeside))
-    return {core.parameter: core.products for core in cores if core.products is not None}
-
-
-def collected_moments(added: Iterable[Removable], add_up: Callable[[torch.Tensor], None]) -> dict[str, Array]:
-    """Return the input moments by wire name, if any. `add_up` sums a tensor over the site's processes, in place."""
-    found = {}
-    with single_threaded_blas():  # the result can depend on the number of threads
-        for each in added:
-            if isinstance(each, CoreBeside) and each.products is not None:
-                products = each.products.cpu().double()
-                add_up(products)
-                found[name_of_moments(each.name)] = factor_of(products.numpy())
-    return found
 
 
 def _leave_out(_: nn.Module, state: dict[str, Any], prefix: str, __: Any) -> None:

@@ -5,14 +5,16 @@ core_with_slice.py, differentiated by autograd, launch a dozen more per layer th
 the additions and scalings folded into them, need far fewer. Only the rounding differs.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 
 from raflora.common.recipe.versions import Recipe
 from raflora.worker.trainer.model.host_factors import weight_for
-from raflora.worker.trainer.model.moment_sums import add_products
+
+InputObserver: TypeAlias = Callable[[torch.Tensor, torch.Tensor], None]  # of a core's input and its output's gradient
 
 
 @dataclass(frozen=True)
@@ -23,7 +25,7 @@ class FusedCore:
     out: torch.Tensor  # U, [out_features, global_rank]
     frozen: torch.Tensor  # the remainder's strengths, as a diagonal matrix
     core: torch.Tensor  # the parameter K / core_step
-    products: torch.Tensor | None = None  # the sum for the input moments, if they are collected
+    observe: InputObserver | None = None
 
     def forward(self, layer: Any, active_adapter: str, x: torch.Tensor, result: torch.Tensor, **_: Any) -> Any:
         """Return result + s B A x + U (frozen + K) V x."""
@@ -59,8 +61,8 @@ class _Addition(torch.autograd.Function):
         (_, needs_inputs, needs_lora_A, *_) = ctx.needs_input_grad
         of_own = _product(back, lora_B, ctx.scaling)
         of_mixed = back @ ctx.bases.out
-        if ctx.bases.products is not None:
-            add_products(ctx.bases.products, shared, of_mixed)
+        if ctx.bases.observe is not None:
+            ctx.bases.observe(shared, of_mixed)
         below = None
         if needs_inputs:
             below = (of_own @ lora_A).addmm_(of_mixed @ between, ctx.bases.into)

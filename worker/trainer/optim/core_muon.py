@@ -18,8 +18,7 @@ from raflora.worker.trainer.attributes import override_attributes, with_callback
 from raflora.worker.trainer.checkpoints import Resumable
 from raflora.worker.trainer.model.core_with_slice import named_cores
 from raflora.worker.trainer.optim.drift_correction import corrected_drift
-from raflora.worker.trainer.optim.muon import Damping, Muon
-from raflora.worker.trainer.optim.whitening import InputWhitening
+from raflora.worker.trainer.optim.muon import Damping, Muon, Whitening
 
 
 class CoreStep(TrainerCallback):
@@ -73,7 +72,7 @@ def muon_for_cores(
     full_loss: float = 0.0,
     *,
     is_squared_error: bool = False,
-    whitening: InputWhitening | None = None,
+    whitening: Whitening | None = None,
     slows_slice: bool = False,
 ) -> Iterator[list[Resumable]]:
     """Within the context, make the Trainer take `CoreStep`s, if the model has core matrices and the plan has Muon.

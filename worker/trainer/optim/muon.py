@@ -8,18 +8,26 @@ The iteration's coefficients are from Jordan et al., "Muon" (2024). `torch.optim
 bfloat16, which is slow on most CPUs and on older GPUs, and it handles one matrix at a time.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Protocol
 
 import torch
 
 from raflora.common.recipe.families import layer_factor
 from raflora.common.recipe.step_size import StepFactors, max_slope, step_size
 from raflora.common.recipe.versions import Recipe
-from raflora.worker.trainer.optim.whitening import InputWhitening
+from raflora.worker.trainer.checkpoints import Resumable
 
 _ITERATIONS = 5
 _COEFFICIENTS = 3.4445, -4.7750, 2.0315
+
+
+class Whitening(Resumable, Protocol):
+    """A source of matrices by which Muon multiplies each core's momentum, before and after it orthogonalizes it."""
+
+    def for_next_step(self, cores: Sequence[torch.Tensor], is_finite: torch.Tensor) -> torch.Tensor:
+        """Return [cores, rank, rank]."""
 
 
 @dataclass(frozen=True)
@@ -47,7 +55,7 @@ class Muon(torch.optim.Optimizer):
         cores: Mapping[str, torch.Tensor],
         recipe: Recipe,
         damping: Damping,
-        whitening: InputWhitening | None = None,
+        whitening: Whitening | None = None,
     ) -> None:
         """Optimize these parameters, by name. Each holds its core matrix divided by `Recipe.core_step`."""
         super().__init__(cores.values(), {})

@@ -18,7 +18,7 @@ from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.optim.adapter_muon import muon_for_adapter
 from raflora.worker.trainer.optim.core_muon import muon_for_cores
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
-from raflora.worker.trainer.optim.whitening import InputWhitening
+from raflora.worker.trainer.optim.muon import Whitening
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class StepOptions:
     momentum: KeptMomentum | None = None
     full_loss: float = 0.0
     is_squared_error: bool = False
-    whitening: InputWhitening | None = None
+    whitening: Whitening | None = None
     slows_slice: bool = False
 
 

@@ -22,7 +22,8 @@ from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
 from raflora.worker.trainer.model.base_model import emulates_bfloat16
-from raflora.worker.trainer.model.core_with_slice import collect_moments, moment_sums, named_cores
+from raflora.worker.trainer.model.core_with_slice import named_cores
+from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
 from raflora.worker.trainer.out_of_memory import MicroBatch
 from raflora.worker.trainer.self_test.models import BATCH_SIZE, CLASSIFIER, LANGUAGE, batch_for, drift_for, write_start
 from raflora.worker.trainer.self_test.references import first_adapter_step, first_muon_step, gradient_sum
@@ -225,12 +226,13 @@ def _trained(case: Case, model: AdaptedModel, collator: Collator) -> _Measured:
     found = _Measured()
     examples = batch_for(case.order)
     plan = _plan_for(case)
+    moments = InputMoments(model) if case.whitens else None
 
     def record_gradients(*_: Any) -> None:
         gradients = {name: p.grad.cpu().clone() for name, p in model.live.named_parameters() if p.grad is not None}
         if not found.gradients and all(gradient.isfinite().all() for gradient in gradients.values()):
             found.gradients = gradients
-            sums = moment_sums(model.remainder)
+            sums = moments.sums if moments else {}
             found.products = [sums[core].cpu().clone() for core in named_cores(model.live).values() if core in sums]
 
     def report(step: int, _total_steps: int, train_loss: float) -> None:
@@ -243,15 +245,14 @@ def _trained(case: Case, model: AdaptedModel, collator: Collator) -> _Measured:
             torch.empty(_IMPOSSIBLE_BYTES, dtype=torch.uint8, device=model.device)
 
     def work(micro_batch: int) -> None:
-        how: dict[str, Any] = {"collator": collator, "report": report, "options": TrainingOptions(micro_batch)}
+        options = moments.added_to(TrainingOptions(micro_batch)) if moments else TrainingOptions(micro_batch)
+        how: dict[str, Any] = {"collator": collator, "report": report, "options": options}
         if case.noise is None:
             train(model, examples, plan, **how)
         else:
             privacy = Privacy(noise=case.noise, clip=_CLIP, sampling_rate=1.0, steps=_STEPS)
             train_with_dp_sgd(model, examples, plan, privacy=privacy, **how)
 
-    if case.whitens:
-        collect_moments(model.remainder)
     model.base.get_input_embeddings().register_forward_pre_hook(exhaust_memory)
     with register_optimizer_step_pre_hook(record_gradients):
         _, found.micro_batch = MicroBatch().fit(work, batch_size=BATCH_SIZE, doing=case.name, device=str(model.device))
