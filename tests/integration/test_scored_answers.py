@@ -10,6 +10,7 @@ import pytest
 from coordinators import serving
 from gguf_servers import free_port
 from masking_sites import stored
+from structlog.testing import capture_logs
 from tiny_models import tiny_llama
 
 from raflora import load
@@ -99,7 +100,10 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
         assert "policy.may_send_answer_scores=false" in shown
         second = await joined(run, "b", "policy.may_send_answer_scores=false", "compared_prompts=0")
         assert "data.system_message=" in capsys.readouterr().out
-        await asyncio.gather(work(first), work(second))
+        with capture_logs() as logs:
+            await asyncio.gather(work(first), work(second))
+        assert sum(each["event"].startswith("do not use the federation's best adapter") for each in logs) == 2
+        assert (await summary(run))["next_step"]["headline"] == "Do not use this adapter yet"
         await check_a_restart_keeps_the_download_and_other_files(second)
         found = await summary(run)
         assert "round 1 is the best" in await run("export", "last", *OPERATOR)

@@ -24,6 +24,7 @@ from raflora.coordinator.federation.rounds import Evaluation
 from raflora.coordinator.federation.state import Phase, StoppingRules
 from raflora.coordinator.servicers.handshake import wanted_sums
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
+from raflora.coordinator.watching.quality import result_warning
 from raflora.coordinator.watching.summary import summary_of
 from raflora.coordinator.watching.verdict import verdict_of
 from raflora.worker.agent.secure_aggregation.fixed_parts import with_earlier_totals
@@ -130,11 +131,14 @@ def test_sites_with_the_same_questions_all_count_but_add_no_records():
 
 @pytest.mark.parametrize("references", [["no"] * 47 + ["yes"] * 3, ["no"] * 19 + ["yes"], TEXTS])
 def test_an_adapter_with_one_answer_is_never_called_good(references):
-    found = summary(scored(ada=totals(references, references[:1] * len(references))))
+    state = scored(ada=totals(references, references[:1] * len(references)))
+    found = summary(state)
     assert found.quality.needs_attention
     assert not any(each.startswith(("Training has improved", "The model is clearly")) for each in found.quality.more)
     assert " ".join((found.quality.headline, *found.quality.details)).count("not clearly better") <= 1
     assert found.next_step.headline == "Do not use this adapter yet"
+    assert "not clearly better than" in result_warning(state)
+    assert not result_warning(scored(ada=totals(LABELS, LABELS)))
 
 
 def test_a_good_mean_does_not_hide_a_site_at_its_baseline():

@@ -318,8 +318,10 @@ class PollResult:
     status_sentence: str
     result: FinalAdapter | None = None  # set if the client requested it and the federation has finished
     best: FinalAdapter | None = None  # likewise, if a round counts as the best
+    result_warning: str = ""  # why the status advises against that adapter
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "result_warning", printable(self.result_warning))
         object.__setattr__(self, "status_sentence", printable(self.status_sentence))
 
 

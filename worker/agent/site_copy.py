@@ -47,6 +47,7 @@ from raflora.worker.model_record import record_in
 from raflora.worker.trainer_protocol import CheckRetention, Evaluate, Load, Loaded
 
 _OWN_ADAPTERS = {Kept.HOME: "this site's personalized adapter", Kept.ALONE: "this site's local-only adapter"}
+_DO_NOT_USE = "do not use"
 _NO_COPY = "no copy of the federation's adapter; start the worker again while the coordinator runs"
 
 log = structlog.get_logger()
@@ -86,7 +87,7 @@ class SiteCopy:
             if is_last:  # it may have displaced the last task's adapter
                 await asyncio.to_thread(record_result, context.config.state_dir, result)
             folder = await asyncio.to_thread(self._write, load, given, name, polled)
-            self._usage = _usage(name, self._task, folder)
+            self._usage = _usage(name, self._task, folder, polled.result_warning)
             past = await asyncio.to_thread(read_history, context.config.state_dir)
             has_pass = past is not None and past.has_local_pass
             is_start = not is_last and (has_pass or await asyncio.to_thread(self._is_start, result, past))
@@ -109,7 +110,8 @@ class SiteCopy:
     def log_usage(self, gain: Gain | None) -> None:
         """Say how to use the copy, and then the site's own adapter if personalization has kept one."""
         for line in self._usages(gain):
-            log.info(line)
+            say = log.warning if line.startswith(_DO_NOT_USE) else log.info
+            say(line)
 
     def closing_sentences(self, gain: Gain | None) -> tuple[str, ...]:
         """Return the verdict, what the copy keeps unless that is shown, what it gives away, and how to use it."""
@@ -195,8 +197,10 @@ def _claim_folder(state_dir: Path, manifest_digest: str) -> Path:
     return folder
 
 
-def _usage(name: str, task: str, folder: Path) -> str:
+def _usage(name: str, task: str, folder: Path, warning: str = "") -> str:
     where = shlex.quote(str(folder))
+    if warning:
+        return f"{_DO_NOT_USE} {name} yet: {warning}. It is in {where}"
     if task_spec(task).is_language_model:
         return f"to chat with {name}, run `raflora chat {where}`"
     if task == CUSTOM:

@@ -422,18 +422,20 @@ class PollTaskRequest(_message.Message):
     def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., session: _Optional[str] = ..., wants_result: bool = ..., takes_fine_remainder: bool = ..., takes_ternary_remainder: bool = ..., takes_rotated_remainder: bool = ..., takes_unbuilt_slice: bool = ...) -> None: ...
 
 class PollTaskResponse(_message.Message):
-    __slots__ = ("task", "finished", "status_sentence", "result", "best")
+    __slots__ = ("task", "finished", "status_sentence", "result", "best", "result_warning")
     TASK_FIELD_NUMBER: _ClassVar[int]
     FINISHED_FIELD_NUMBER: _ClassVar[int]
     STATUS_SENTENCE_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
     BEST_FIELD_NUMBER: _ClassVar[int]
+    RESULT_WARNING_FIELD_NUMBER: _ClassVar[int]
     task: Task
     finished: bool
     status_sentence: str
     result: Result
     best: Result
-    def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., finished: bool = ..., status_sentence: _Optional[str] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., best: _Optional[_Union[Result, _Mapping]] = ...) -> None: ...
+    result_warning: str
+    def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., finished: bool = ..., status_sentence: _Optional[str] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., best: _Optional[_Union[Result, _Mapping]] = ..., result_warning: _Optional[str] = ...) -> None: ...
 
 class Result(_message.Message):
     __slots__ = ("adapter", "remainder", "lora_rank", "scaling", "round", "plan", "evaluation")

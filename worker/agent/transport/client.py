@@ -196,9 +196,9 @@ class CoordinatorClient:
             self._connection.federation.PollTask(request, timeout=wait_seconds + _POLL_GRACE_SECONDS)
         )
         tasks = (wire.task_of(answer.task),) if answer.HasField("task") else ()
-        return PollResult(
-            tasks, answer.finished, answer.status_sentence, wire.result_of(answer), wire.result_of(answer, "best")
-        )
+        result = wire.result_of(answer)
+        best = wire.result_of(answer, "best")
+        return PollResult(tasks, answer.finished, answer.status_sentence, result, best, answer.result_warning)
 
     async def heartbeat(self, lease_token: int, progress: Progress) -> bool:
         """Renew a lease and return whether the work should continue."""
