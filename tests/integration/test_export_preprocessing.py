@@ -4,7 +4,7 @@ import asyncio
 import json
 import random
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -161,7 +161,7 @@ async def test_an_export_reproduces_the_reported_loss(
         assert loss == pytest.approx(status.last_round.federated_metrics["eval_loss"], rel=1e-4, abs=1e-6)
     used = read_origin(tmp_path / "merged").preprocessing
     assert vars(used).items() >= case.recorded.items()
-    assert read_origin(tmp_path / "ada/home").preprocessing == used
+    assert read_origin(tmp_path / "ada/home").preprocessing == replace(used, prompt_parts=""), "a site knows its own"
     if "max_length" in case.recorded:
         assert code["tokenizer"].model_max_length == 8
     if "image_size" in case.data:
