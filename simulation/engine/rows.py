@@ -25,12 +25,12 @@ def results_of(run: RunPlan, manifest: Manifest, population: Sequence[SimulatedC
     key = run.key
     skew = state.head.skew_factor if state.head else 1.0
 
-    def rate_of(number: int) -> float:
-        return skew * manifest.learning_rate(number)
+    def rate_of(record: RoundRecord) -> float:
+        return skew * manifest.learning_rate(record.number, num_rounds=record.num_rounds, training=record.training)
 
     return Results(
         runs=(_run_row(run, manifest, population, state),),
-        rounds=tuple(_round_row(key, rate_of(record.number), record, body) for record, body in bodies),
+        rounds=tuple(_round_row(key, rate_of(record), record, body) for record, body in bodies),
         partitions=tuple(row for record, body in bodies for row in _partition_rows(key, record, body)),
         accuracy=tuple(
             AccuracyRow(key=key, **{"round": record.number, **measured})

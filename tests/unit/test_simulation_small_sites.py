@@ -1,19 +1,27 @@
 """Small sites skip the rounds of a simulation as they do in the service."""
 
+import csv
 from dataclasses import replace
 
 import numpy as np
 import pytest
 from numpy_site import NumpyWork, material_on, run_plan
 
+from raflora.common.lora.core_matrix import with_zero_cores
 from raflora.coordinator.config import BaseModelConfig
 from raflora.coordinator.federation.small_sites import may_skip
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Setup, initialize_federation
-from raflora.simulation.engine.run import coordinator_config
+from raflora.simulation.engine.run import coordinator_config, execute_run
 
 SIZES = (3000, 2000, 1000, 500, 200, 100)
+
+
+class WithZeroCores(NumpyWork):
+    def train(self, task):
+        update = super().train(task)
+        return replace(update, adapter=with_zero_cores(update.adapter, task.extra_core_rank))
 
 
 def skipping(preset, *, ranks=(8,) * 6, min_organisations=3):
@@ -38,3 +46,12 @@ def test_all_but_the_three_largest_sites_may_skip(preset):
 def test_a_simulated_secure_sum_keeps_its_organizations_at_the_highest_rank():
     assert skipping("init-secure", min_organisations=4) == {4, 5}
     assert skipping("init-secure", ranks=(8, 4, 4, 8, 4, 8)) == {4}
+
+
+def test_the_results_show_the_rate_that_was_raised_for_few_records(tmp_path):
+    changes = {"rounds__passes": 1, "clients__per_round": 12, "training__local_steps": 0, "training__optimizer": "muon"}
+    plan = run_plan(method={"preset": "init"}, model__task="causal-lm", data__labels=[], **changes)
+    material = replace(material_on(WithZeroCores()), model=BaseModelConfig(base_model="points", task="causal-lm"))
+    execute_run(replace(plan, key=replace(plan.key, learning_rate=1e-3, decay="cooldown")), material, tmp_path)
+    first, *_ = csv.DictReader((tmp_path / "rounds.csv").read_text().splitlines())
+    assert float(first["learning_rate_now"]) > 1e-3
