@@ -164,11 +164,11 @@ class AdapterConfig(Section):
     core_merge: Literal["mean", "moments"] = "mean"
     """How the sites' core matrices are combined. `mean`: their weighted mean. `moments`: each input direction is
     averaged over the sites that have data in it, for which sites also send input moments. It applies only with
-    `core`. `init --recipe 4` writes `moments` for `causal-lm`."""
+    `core`. `init --recipe 4` writes `moments` for `causal-lm` and `image-text-to-text`."""
     bases: Literal["random", "data"] = "random"
     """The directions of the initial adapter, between which core matrices are trained. `data`: estimated from a sketch
     that each site sends before round 1. It applies only with `core`, and cannot be combined with a closed-form head. A
-    warm start keeps its own directions. `init --recipe 4` writes `data` for `causal-lm`."""
+    warm start keeps its own directions. `init --recipe 4` writes `data` with `core_merge = "moments"`."""
     head: Literal["trained", "closed-form"] = "trained"
     """How the classification head in `modules_to_save` is fitted. `trained`: by gradient descent, with the adapter.
     `closed-form`: computed from feature statistics that each site sends once, and then frozen. This has no effect
@@ -478,8 +478,8 @@ class TrainingConfig(Section):
     """LoRA dropout probability, applied to the input of `lora_A` during training. 0 disables dropout."""
     optimizer: Literal["adamw", "muon"] = "adamw"
     """Optimizer of the slices. `muon` also trains any core matrices, whatever `core_optimizer` says, with steps that
-    follow the scale of the base model's weights. `init` writes it for a language model. Workers up to 0.6.0
-    refuse it."""
+    follow the scale of the base model's weights. `init` writes it for a language or vision-language model. Workers up
+    to 0.6.0 refuse it."""
     core_optimizer: Literal["adamw", "muon"] = "adamw"
     """Optimizer of the core matrices that sites train with their slices (`adapter.core`). `raflora init` writes
     `muon`, unless it sets `optimizer`."""
@@ -488,7 +488,7 @@ class TrainingConfig(Section):
     `core_optimizer = "muon"` and `optimizer = "adamw"`. Each site keeps two copies of the adapter on disk."""
     freeze_token_layers: bool = False
     """Do not train the layers whose input depends on the token alone, since their update lists the round's words.
-    `raflora init` sets it for models that read or write text, except a default language model, whose next layers list
+    `raflora init` sets it for models that read or write text, except in recipe 5: a language model's next layers list
     as many names. Workers up to 0.7.0 still train these layers, so they get a warning, and are refused under secure
     aggregation."""
     replay: bool = False

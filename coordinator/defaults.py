@@ -215,7 +215,7 @@ def render(
         _CLIPPING,
     )
     training = (
-        (_COOLDOWN if row.max_passes else _TRAINING).format(rate="1e-3"),
+        (_COOLDOWN if row.max_passes else _TRAINING).format(rate=row.learning_rate),
         (_ADAPTER_MUON if row.optimizer == "muon" else _MUON).format(batch_size=row.batch_size),
         _EPOCH_PARTS.format(parts=row.parts) if row.parts > 1 else "",
     )
@@ -251,9 +251,16 @@ def _fitting_rank(rank: int, narrowest_layer: int, per_rank: int) -> int:
     return min(rank, narrowest_layer or rank)
 
 
-def default_rounds(task: str, method: str = "raflora", *, is_warm: bool = False, passes: float | None = None) -> str:
+def default_rounds(
+    task: str,
+    method: str = "raflora",
+    *,
+    is_warm: bool = False,
+    passes: float | None = None,
+    recipe: RecipeChoice = "5",
+) -> str:
     """Return the line of [rounds] that says how long to train. A warm start has no closed-form head."""
-    row = defaults_of(task)
+    row = new_defaults(task, recipe)
     if method == "core" or (row.head and (is_warm or not task)):
         row = CUSTOM_SCRIPT  # its rounds suit a head that is trained
     line = f"passes = {passes or row.rounds / row.parts:g}"

@@ -58,12 +58,14 @@ TRAINED = {
     "regression": ("regression", "plain", {"learning_rate": 1e-3}),  # its norm varies less at the usual rate
     "language model": ("causal-lm", "plain", {}),
     "vision-language model": ("image-text-to-text", "plain", {}),
+    "vision-language model in recipe 5": ("image-text-to-text", "muon", {}),
     "seq2seq": ("seq2seq", "plain", {}),
     "preferences": ("dpo", "plain", {}),
     "custom": (CUSTOM, "plain", {}),
     "secure classifier": ("sequence-classification", "secure", {}),
     "drift correction": ("sequence-classification", "plain", {"drift_correction": True, "warmup_steps": 2}),
 }
+_WITH_RECIPE_5 = ("causal-lm", "image-text-to-text")
 _SECTIONS = ("adapter", "rounds", "recovery", "aggregation", "training", "evaluation")
 _PLACE = dict.fromkeys(("name", "state_dir", "export_dir", "folder"), '"pins"')
 _PLACE |= {"listen": '"127.0.0.1:0"', "names": '["localhost"]'}
@@ -136,7 +138,7 @@ def by_case(entries):
 
 def _protections_of(task, recipe="4"):
     if recipe == "5":
-        return [name for name, options in PROTECTIONS.items() if options.recipe == "5" and task == "causal-lm"]
+        return [name for name, options in PROTECTIONS.items() if options.recipe != "4" and task in _WITH_RECIPE_5]
     return [name for name in PROTECTIONS if (task, name) != (CUSTOM, "private") and PROTECTIONS[name].recipe == "4"]
 
 

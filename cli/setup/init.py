@@ -135,8 +135,8 @@ class UpdateOptions:
     """Passes over each site's records, which the coordinator divides into rounds. The default depends on the task.
     If you give it, the coordinator adds no passes."""
     recipe: RecipeChoice | None = None
-    """How the rank slices of a language model (causal-lm) are trained. The default is 5. Recipe 4 suits workers up
-    to 0.6.0 (`raflora docs recipes`). Other tasks, and private federations, have only one recipe."""
+    """How the rank slices of a language or vision-language model are trained. The default is 5. Recipe 4 suits
+    workers up to 0.6.0 (`raflora docs recipes`). Other tasks, and private federations, have only one recipe."""
     global_rank: Annotated[int | None, Parameter(validator=Number(gte=1, lte=4096))] = None
     """The rank of the global adapter. The default follows from the model. A lower one trains faster on a CPU, and
     can learn less."""
@@ -275,7 +275,7 @@ def _settings(
     per_rank = sections.per_rank
     is_warm = "initial" in chosen["adapter"]
     recipe = updates.recipe or "5"
-    rounds = default_rounds(task, updates.method, is_warm=is_warm, passes=updates.passes)
+    rounds = default_rounds(task, updates.method, is_warm=is_warm, passes=updates.passes, recipe=recipe)
     if updates.method != "core":
         rounds += round_lengths(task, recipe, has_own_passes=bool(updates.passes))
     defaults = default_sections(

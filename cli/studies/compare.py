@@ -90,8 +90,9 @@ def compare(
     `raflora compare real` runs the built-in real-* experiments, on real sources, and summarizes the gap to pooled
     training in runs/real. `raflora compare pooled` does the same for the pooled-* experiments, on synthetic splits,
     `raflora compare classifiers` and `raflora compare language` for the experiments on all blocks of a model,
-    `raflora compare epsilon` for the epsilon-* experiments, on private federations, and `raflora compare rules` for
-    the rules-* experiments, which compare the default with other rules.
+    `raflora compare vision` for a vision-language model, `raflora compare epsilon` for the epsilon-* experiments, on
+    private federations, and `raflora compare rules` for the rules-* experiments, which compare the default with other
+    rules.
     """
     if not experiments:
         raise ConfigError("raflora compare: pass a results folder, an experiment file or an experiment name")

@@ -23,6 +23,7 @@ BENCHMARKS = (
     "real",
     "classifiers",
     "language",
+    "vision",
     "epsilon",
     "rules",
     POOLED_BENCHMARK,

@@ -33,6 +33,7 @@ class Defaults:
     max_passes: int = 0  # while the held-out records clearly improve
     uses_replay: bool = False
     freezes_token_layers: bool = True  # docs/decisions/0043
+    learning_rate: str = "1e-3"  # as it is written
 
 
 # A written text has many targets, so a batch of 4 suffices. Whitened steps are longer, so fewer of them suffice.
@@ -63,6 +64,9 @@ RECIPE_5 = replace(
     uses_replay=True,
     freezes_token_layers=False,
 )
+# Replay has no images, and the usual rate overfits (docs/decisions/0046).
+IMAGES_IN_RECIPE_5 = replace(RECIPE_5, uses_replay=False, learning_rate="3e-4")
+_IN_RECIPE_5 = {LANGUAGE_MODEL: RECIPE_5, IMAGES_TO_TEXT: IMAGES_IN_RECIPE_5}
 
 BY_TASK = {
     "sequence-classification": CLASSIFIER,
@@ -88,6 +92,6 @@ def defaults_of(task: str) -> Defaults:
 
 
 def new_defaults(task: str, recipe: RecipeChoice = "5") -> Defaults:
-    """Return the row of a new federation. Recipe 5 differs from recipe 4 only for a language model."""
+    """Return the row of a new federation. Recipe 5 differs from recipe 4 only for the tasks that learn answers."""
     row = defaults_of(task)
-    return RECIPE_5 if row is LANGUAGE_MODEL and recipe == "5" else row
+    return _IN_RECIPE_5.get(row, row) if recipe == "5" else row

@@ -25,9 +25,9 @@ pytestmark = [pytest.mark.search, pytest.mark.nightly, pytest.mark.torch]
 RANKS = {"a": 2, "b": 8, "texts": 4}
 
 
-def write_data(site: str) -> Path:
+def write_data(site: str, fewest: int) -> Path:
     lines = ["image,question,answer"]
-    for number in range(60 if site == "a" else 16):
+    for number in range(max(fewest, 60 if site == "a" else 16)):
         image = "" if site == "texts" else save_picture(Path(f"data/{site}{number}.png"), number)
         lines.append(f"{image},{text(number)},books")
     file = Path(f"data/{site}.csv")
@@ -35,7 +35,7 @@ def write_data(site: str) -> Path:
     return file
 
 
-@pytest.mark.parametrize("flags", [(), ("--epsilon", "8")])
+@pytest.mark.parametrize("flags", [(), ("--secure-aggregation",), ("--recipe", "4"), ("--epsilon", "8")])
 async def test_sites_with_and_without_images_train_together(
     flags: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -54,11 +54,15 @@ async def test_sites_with_and_without_images_train_together(
         files = []
         for site, rank in RANKS.items():
             token = (await run("site", "add", site, "--folder", "fed")).strip()
-            joining = JoinOptions(token, write_data(site), model, rank=rank, yes=True)
-            files.append(await ensure_settings(joining, ("data.image_size=16", "data.holdout=0.5", 'home="off"')))
+            joining = JoinOptions(
+                token, write_data(site, 64 * ("--secure-aggregation" in flags)), model, rank=rank, yes=True
+            )
+            home = () if site == "a" and not flags else ('home="off"',)
+            files.append(await ensure_settings(joining, ("data.image_size=16", "data.holdout=0.5", *home)))
             consent = capsys.readouterr().out
             assert "the options that give the model's processor that image size" in consent
             assert ("there is no image" in consent) == (site == "texts")
+            assert ("basis sketch" in consent) == ("--recipe" in flags)
         await asyncio.gather(*(work(settings_of(WorkerConfig, file)) for file in files))
         rounds = json.loads(await run("rounds", "--identity", "fed/operator", "--format", "json"))["rounds"]
         await run("export", "adapter", "--model", model, "--identity", "fed/operator")
@@ -69,7 +73,9 @@ async def test_sites_with_and_without_images_train_together(
     assert load("adapter", max_new_tokens=4).predict("data/a0.png").text
     planned = await run("plan", "fed/federation.toml", "--sites", "4x3", "--worker", "a.toml", "--format", "json")
     assert "takes 4 of an example's 2,048 tokens" in planned
+    assert ('"sketch"' in (tmp_path / "a/egress.jsonl").read_text()) == ("--recipe" in flags)
     if not flags:
+        assert load("a", max_new_tokens=4).predict("data/a0.png").text
         assert ".png]" in next((tmp_path / "a").glob("*.html")).read_text()
         await asyncio.to_thread(main, ["audit", "--config", "a.toml"])
         assert "Verdict: " in capsys.readouterr().out
