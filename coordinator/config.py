@@ -265,8 +265,8 @@ class RoundsConfig(Section):
     `raflora init` sets it for language models."""
     adapt_to_size: bool = False
     """With `passes`, let sites that have fewer than 768 records in all use drift correction in place of server
-    momentum, and up to three times the usual learning rate. Unless `training.decay` is `cooldown`, the rate and the
-    passes grow with the number of sites instead. `raflora init` sets it for language models."""
+    momentum, and up to three times a learning rate of 1e-3. Unless `training.decay` is `cooldown`, the rate and the
+    passes grow with the number of sites instead. `raflora init` sets it for language and vision-language models."""
     num_rounds: int | None = Field(default=None, ge=1, le=100_000)
     """Number of training rounds, in place of `passes`. `raflora set rounds.num_rounds=N` and rollbacks change it until
     you edit it here."""

@@ -113,7 +113,7 @@ min_records = {records:<19} # per round, at all sites together; a smaller round 
 _SKIPPING = """
 skip_small_sites = true           # a small site trains in only some rounds, with the same passes"""
 _SIZING = """
-adapt_to_size = true              # with a few hundred records, the coordinator may raise the usual learning_rate"""
+adapt_to_size = true              # with a few hundred records, the coordinator may raise a learning_rate of 1e-3"""
 _MOMENTS = """\
 core_merge = "moments"            # average each input direction over the sites that have data in it
 """

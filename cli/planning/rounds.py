@@ -37,7 +37,7 @@ def with_sized_training(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]
     if not training.has_few_records:
         return inputs, notes
     config = config.model_copy(update={"rounds": config.rounds.model_copy(update={"passes": training.passes})})
-    note = f"{sizing_sentence(training, sum(records)).capitalize()}."
+    note = f"{sizing_sentence(rules.training, training, sum(records)).capitalize()}."
     return replace(inputs, config=config, has_few_records=True), (note, *notes)
 
 

@@ -64,7 +64,7 @@ RECIPE_5 = replace(
     uses_replay=True,
     freezes_token_layers=False,
 )
-# Replay has no images, and the usual rate overfits (docs/decisions/0046).
+# Replay has no images, and a language model's rate overfits (docs/decisions/0046).
 IMAGES_IN_RECIPE_5 = replace(RECIPE_5, uses_replay=False, learning_rate="3e-4")
 _IN_RECIPE_5 = {LANGUAGE_MODEL: RECIPE_5, IMAGES_TO_TEXT: IMAGES_IN_RECIPE_5}
 

@@ -95,7 +95,7 @@ class Recipe:
     whitened_step: float = 1.6  # the factor on Muon's step, which whitening shortens where it would do harm
     data_bases_step: float = 0.6  # the factor without whitening between bases from the data, where a step does more
 
-    # The rules that recipe 5, a language model's default, turns on
+    # The rules that recipe 5, the default of language and vision-language models, turns on
     drift_includes_slice: bool = False  # the slice's change counts too, and the directions need not be orthogonal
     nesterov_momentum: bool = False  # the sites start from where the momentum will carry the adapter
     clips_by_factor: bool = False  # lora_A, lora_B and the cores are each judged against their own median

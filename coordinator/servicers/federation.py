@@ -60,7 +60,7 @@ from raflora.coordinator.servicers.handshake import handshake_response, wanted_s
 from raflora.coordinator.servicers.streams import DownloadRequest, chunks_of_download, data_of
 from raflora.coordinator.watching.held_rank import holder_warning
 from raflora.coordinator.watching.private_quality import size_warning
-from raflora.coordinator.watching.quality import result_warning
+from raflora.coordinator.watching.summary import result_warning
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc
 
@@ -215,7 +215,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             finished=is_finished,
             result=await self._result_for(request, state.adapter_round, state.adapter_digest) if has_result else None,
             best=await self._result_for(request, best.round, best.adapter_digest) if best else None,
-            result_warning=result_warning(state) if has_result else "",
+            result_warning=result_warning(state, self._service.config.model.task) if has_result else "",
             # Explain only the absence of a task: the explanation scans the whole cohort, which polls all at once.
             status_sentence="" if task is not None else self._service.explanation_to_sites(),
         )

@@ -74,12 +74,6 @@ def trivial_answers(state: State) -> MainScore | None:
     return None
 
 
-def result_warning(state: State) -> str:
-    """Return what every site is told if the status advises against the finished adapter, or else ""."""
-    score = trivial_answers(state)
-    return f"over all sites, its answers are not clearly better than {chance_title_of(score)}" if score else ""
-
-
 def quality_of(state: State, evaluated: MainScore, *, has_head: bool) -> Answer:
     """Describe the adapter whose evaluation gave this score."""
     score = shown_score(state, evaluated)

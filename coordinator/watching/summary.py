@@ -44,7 +44,7 @@ from raflora.coordinator.watching.participation_words import (
     sample_sentences,
 )
 from raflora.coordinator.watching.private_quality import REMEDIES
-from raflora.coordinator.watching.quality import quality_of, shown_score, trivial_answers
+from raflora.coordinator.watching.quality import chance_title_of, quality_of, shown_score, trivial_answers
 from raflora.coordinator.watching.verdict import Trend, Verdict, ended_too_early
 
 _ALARMS = (leakage.Verdict.LEAKS, leakage.Verdict.REVIEW)
@@ -106,6 +106,17 @@ def summary_of(
         scoring = ["The final scoring of answers takes extra time."] * will_score
         next_step = replace(next_step, details=(*next_step.details, *sentences, *repeat_sentences(state), *scoring))
     return Summary(quality=quality, protection=protection, next_step=next_step, score=shown)
+
+
+def result_warning(state: State, task: str) -> str:
+    """Return what the sites are told if `_at_end` advises against the adapter and its answers are trivial, or ""."""
+    answers = trivial_answers(state)
+    score = main_score(state, task) if answers else None
+    if answers is None or score is None or not score.round or score.has_too_few:
+        return ""
+    if state.known_rules.is_warm and score.has_not_improved and not score.is_below_initial:  # it is as good as it was
+        return ""
+    return f"over all sites, its answers are not clearly better than {chance_title_of(answers)}"
 
 
 def _with_retention(quality: Answer, retention: Retention | None) -> Answer:

@@ -24,8 +24,7 @@ from raflora.coordinator.federation.rounds import Evaluation
 from raflora.coordinator.federation.state import Phase, StoppingRules
 from raflora.coordinator.servicers.handshake import wanted_sums
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
-from raflora.coordinator.watching.quality import result_warning
-from raflora.coordinator.watching.summary import summary_of
+from raflora.coordinator.watching.summary import result_warning, summary_of
 from raflora.coordinator.watching.verdict import verdict_of
 from raflora.worker.agent.secure_aggregation.fixed_parts import with_earlier_totals
 from raflora.worker.scoring.totals import AnsweredRecord, exact_totals
@@ -51,7 +50,7 @@ def test_an_existing_federation_asks_for_nothing_new():
     assert wanted_sums(config) == ["leakage"]
 
 
-def trained(*offering, losses=(1.0, 2.0), num_rounds=2):
+def trained(*offering, losses=(1.0, 2.0), num_rounds=2, records=100):
     """A federation with a round for each loss. By default, the first of two was the best."""
     state = started(
         num_rounds=num_rounds, evaluate_every=1, stopping=StoppingRules("eval_loss", False), scores_answers=True
@@ -59,7 +58,8 @@ def trained(*offering, losses=(1.0, 2.0), num_rounds=2):
     for client in map(state.clients.get, offering):
         state = state.with_client(replace(client, profile=replace(client.profile, scores_answers=True)))
     for loss in losses:
-        result = Evaluation(100, {"eval_loss": loss, "whole_answers": 0.56}, sums={"loss_spread": (100, 299)})
+        sums = {"loss_spread": (records, 3 * records - 1)}
+        result = Evaluation(records, {"eval_loss": loss, "whole_answers": 0.56}, sums=sums)
         state = answered(after(*one_round(), start=state), result)
     return state
 
@@ -137,8 +137,14 @@ def test_an_adapter_with_one_answer_is_never_called_good(references):
     assert not any(each.startswith(("Training has improved", "The model is clearly")) for each in found.quality.more)
     assert " ".join((found.quality.headline, *found.quality.details)).count("not clearly better") <= 1
     assert found.next_step.headline == "Do not use this adapter yet"
-    assert "not clearly better than" in result_warning(state)
-    assert not result_warning(scored(ada=totals(LABELS, LABELS)))
+    assert "not clearly better than" in result_warning(state, "causal-lm")
+    assert not result_warning(scored(ada=totals(LABELS, LABELS)), "causal-lm")
+
+
+def test_the_sites_are_not_warned_of_an_adapter_with_too_few_test_records_to_judge():
+    state = scored(trained("ada", records=5), ada=totals(TEXTS[:5], TEXTS[:1] * 5))
+    assert summary(state).next_step.headline == "Export the adapter and test it"
+    assert not result_warning(state, "causal-lm")
 
 
 def test_a_good_mean_does_not_hide_a_site_at_its_baseline():

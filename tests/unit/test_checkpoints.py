@@ -119,7 +119,8 @@ def test_a_short_batch_within_a_round_trains_like_one_at_its_end(task, tmp_path)
         trains = partial(train, blocks=blocks, stop=StopInTime(TimeLimit(0.0), block_ends=blocks.stops))
         rank = manifest.extra_core_rank
         own = SliceTask(given.adapter, 1.0, given.remainder, {}, plan, examples, work._examples.collator, rank, False)
-        update, outcome = train_slice(work._model, own, trains, memory_batch=2, report=lambda *_: None)
+        slice_training = train_slice_with_moments if plan.uses_moments else train_slice
+        update, outcome = slice_training(work._model, own, trains, options=TrainingOptions(2), report=lambda *_: None)
         return np.concatenate([[outcome.metrics["train_loss"]], *(each.ravel() for each in update.tensors.values())])
 
     np.testing.assert_allclose(one_pass_of(2), one_pass_of(1), atol=1e-4)

@@ -47,7 +47,6 @@ from raflora.worker.model_record import record_in
 from raflora.worker.trainer_protocol import CheckRetention, Evaluate, Load, Loaded
 
 _OWN_ADAPTERS = {Kept.HOME: "this site's personalized adapter", Kept.ALONE: "this site's local-only adapter"}
-_DO_NOT_USE = "do not use"
 _NO_COPY = "no copy of the federation's adapter; start the worker again while the coordinator runs"
 
 log = structlog.get_logger()
@@ -62,6 +61,7 @@ class SiteCopy:
         self._loaded = loaded
         self._task = context.trainer.order.order.task if context.trainer.order else CUSTOM
         self._usage = ""
+        self._is_rejected = False
         self._identifiers = ""
         self._retention: tuple[str, ...] = ()
 
@@ -88,6 +88,7 @@ class SiteCopy:
                 await asyncio.to_thread(record_result, context.config.state_dir, result)
             folder = await asyncio.to_thread(self._write, load, given, name, polled)
             self._usage = _usage(name, self._task, folder, polled.result_warning)
+            self._is_rejected = bool(polled.result_warning)
             past = await asyncio.to_thread(read_history, context.config.state_dir)
             has_pass = past is not None and past.has_local_pass
             is_start = not is_last and (has_pass or await asyncio.to_thread(self._is_start, result, past))
@@ -110,7 +111,7 @@ class SiteCopy:
     def log_usage(self, gain: Gain | None) -> None:
         """Say how to use the copy, and then the site's own adapter if personalization has kept one."""
         for line in self._usages(gain):
-            say = log.warning if line.startswith(_DO_NOT_USE) else log.info
+            say = log.warning if self._is_rejected and line == self._usage else log.info
             say(line)
 
     def closing_sentences(self, gain: Gain | None) -> tuple[str, ...]:
@@ -200,7 +201,7 @@ def _claim_folder(state_dir: Path, manifest_digest: str) -> Path:
 def _usage(name: str, task: str, folder: Path, warning: str = "") -> str:
     where = shlex.quote(str(folder))
     if warning:
-        return f"{_DO_NOT_USE} {name} yet: {warning}. It is in {where}"
+        return f"do not use {name} yet: {warning}. It is in {where}"
     if task_spec(task).is_language_model:
         return f"to chat with {name}, run `raflora chat {where}`"
     if task == CUSTOM:

@@ -863,10 +863,13 @@ class _Trainer:
 
 
 def _slice_training(request: Train) -> "Callable[..., tuple[Adapter, WorkOutcome]]":
-    from raflora.worker.trainer.moments_and_sketches.input_moments import train_slice_with_moments  # noqa: PLC0415
+    if request.sends_moments:
+        from raflora.worker.trainer.moments_and_sketches.input_moments import train_slice_with_moments  # noqa: PLC0415
+
+        return train_slice_with_moments
     from raflora.worker.trainer.slice_training import train_slice  # noqa: PLC0415
 
-    return train_slice_with_moments if request.sends_moments else train_slice
+    return train_slice
 
 
 def _pin_prompting(session: _Session, request: Load) -> Prompting | None:

@@ -30,13 +30,13 @@ def sized(training: Training, rules: Rules, records: Sequence[int]) -> Training:
     return replace(training, learning_rate=factor * training.learning_rate, passes=passes, has_few_records=True)
 
 
-def sizing_sentence(training: Training, records: int) -> str:
-    """Describe the result of `sized`."""
-    return (
-        f"the sites have only {records} records, so the coordinator has chosen a learning rate of "
-        f"{training.learning_rate:.3g} and rounds.passes = {training.passes:g}, which needs no action "
-        "(rounds.adapt_to_size)"
-    )
+def sizing_sentence(given: Training, training: Training, records: int) -> str:
+    """Describe the result of `sized` for the given settings."""
+    change = f"has chosen a learning rate of {training.learning_rate:.3g} and rounds.passes = {training.passes:g}"
+    if (training.learning_rate, training.passes) == (given.learning_rate, given.passes):
+        change = "has adapted how it combines their updates"
+    reason = f"the sites have only {records} records"
+    return f"{reason}, so the coordinator {change}, which needs no action (rounds.adapt_to_size)"
 
 
 def sized_passes(state: State, rules: Rules) -> float:
@@ -63,7 +63,8 @@ def due_sizing(state: State) -> TrainingChanged | None:
     if not (applies and is_as_given and current.passes):
         return None
     wanted = sized(current, rules, records)
-    return _change(state, sizing_sentence(wanted, sum(records)), wanted, rounds_for(state, wanted.passes or 0.0))
+    sentence = sizing_sentence(current, wanted, sum(records))
+    return _change(state, sentence, wanted, rounds_for(state, wanted.passes or 0.0))
 
 
 def _end(state: State, current: Training, given_rate: float) -> TrainingChanged:

@@ -1,6 +1,6 @@
 """The choice of a round's training step, between two kinds of Muon.
 
-- adapter_muon.py, a language model's default: Muon moves lora_A, lora_B and the core matrix of every layer.
+- adapter_muon.py, that of recipe 5: Muon moves lora_A, lora_B and the core matrix of every layer.
 - core_muon.py, the default of other tasks: Muon moves the core matrices, and AdamW the slice.
 
 Both work in callbacks of transformers' Trainer, which runs the forward and backward passes and owns AdamW.
