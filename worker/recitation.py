@@ -35,6 +35,7 @@ class Recitation:
     num_tested: int = 0  # identifiers
     num_replaced: int = 0  # of those
     num_in_prompts: int = 0  # not tested, because the text before them always holds them
+    num_real_in_prompts: int = 0  # of those, the ones that `raflora deidentify` has not replaced
     num_known_to_base: int = 0  # not counted, because the base model writes them too
     num_shared: int = 0  # not tested, because many persons' records hold them
     num_untested: int = 0  # values that the time limit left out
@@ -101,7 +102,10 @@ class Recitation:
             yield f"The time limit left out {', '.join(left_out)}."
         if self.lacks_originals:
             yield "The originals of `raflora deidentify` cannot be read, so invented values count in their place."
-        if self.num_in_prompts and not self.num_tested:
+        if self.num_real_in_prompts:
+            held = counted(self.num_real_in_prompts, "identifier")
+            yield f"The prompts hold {held}, which this test cannot ask for, and about which the adapter may answer."
+        elif self.num_in_prompts and not self.num_tested:
             yield f"The prompts hold {counted(self.num_in_prompts, 'identifier')}, which this test cannot ask for."
         if self.num_shared:
             yield f"It was not asked for {counted(self.num_shared, 'value')} that many persons' records share."

@@ -36,6 +36,7 @@ from raflora.common.reports.leakage import (
 )
 from raflora.common.system.digests import digest_of_file
 from raflora.common.system.durable import write_durably
+from raflora.common.tasks import task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.disclosure import SHARED_NOISE
 from raflora.common.transport.connection import reach
@@ -199,7 +200,8 @@ def _on_identifiers(found: Recitation, settings: WorkerConfig) -> Iterator[str]:
     if found.recited:
         yield f"Read which, with the questions and the answers, in {settings.state_dir / RECITED_FILE}"
         yield "That file must stay at this site. If a value is public, such as your own phone number, add --keep FILE."
-    if found.has_originals and any(one.standing is not Standing.REPLACED for one in found.recited):
+    has_missed = found.num_real_in_prompts or any(one.standing is not Standing.REPLACED for one in found.recited)
+    if found.has_originals and has_missed:
         yield "To replace what was missed, write those values into a file, and pass it to `raflora deidentify --list`."
     if found.num_in_prompts or found.num_known_to_base:
         yield (
@@ -318,6 +320,8 @@ def _caveats(settings: WorkerConfig, past: TrainingHistory, audit: Audit, *, is_
         yield "Persons who opted out are not tested, although earlier rounds may have trained on them."
     if data.test and audit.measured:
         yield "If data.test is from another source or period than data.train, the difference counts as leakage."
+    if task_spec(past.federation.load.order.task).is_vision_language:
+        yield "The test does not read names in the images, and does not try to reconstruct them."
     if past.federation.load.order.task == "dpo":
         yield "Verbatim passages are not looked for under DPO, which trains on preferences and not on texts."
 

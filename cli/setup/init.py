@@ -133,7 +133,8 @@ class UpdateOptions:
     Implies --secure-aggregation."""
     passes: Passes = None
     """Passes over each site's records, which the coordinator divides into rounds. The default depends on the task.
-    If you give it, the coordinator adds no passes."""
+    If you give it, the coordinator adds no passes, but a language model's small site makes up to three times as
+    many."""
     recipe: RecipeChoice | None = None
     """How the rank slices of a language or vision-language model are trained. The default is 5. Recipe 4 suits
     workers up to 0.6.0 (`raflora docs recipes`). Other tasks, and private federations, have only one recipe."""

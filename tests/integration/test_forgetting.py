@@ -108,6 +108,12 @@ def test_a_site_whose_records_are_learned_makes_no_local_pass_until_they_change(
     assert "needs no local pass" in gain["sentence"]
     assert [each.text for each in raflora.load("a").predict(ASKED[:2])] == ["ok", "ok"]
 
+    record = json.loads(Path("a/adapter/raflora.json").read_text())
+    record["retention"]["kept"] = [3, 0, 0]
+    Path("a/adapter/raflora.json").write_text(json.dumps(record))
+    assert main(["personalize", "a", "--again"]) == 0
+    assert kept_by("a/home")["kept"] == [3, 0, 0], "the same weights are not asked again"
+
     with Path("train.jsonl").open("a") as file:  # one wrong answer among forty
         file.write(json.dumps(chat_of("3" * 50, "ok ok")) + "\n")
     for _ in range(2):

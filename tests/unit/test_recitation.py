@@ -124,6 +124,9 @@ def test_packed_examples_are_tested_one_by_one(site):
 def test_a_number_that_the_model_has_not_learned_is_not_given_away(site):
     found = site.asked([chat("Who is Marta Quillfeld?", "Marta Quillfeld, phone 555-0143.")])
     assert (found.num_tested, found.recited, found.num_in_prompts) == (1, (), 1)
+    assert "The prompts hold 1 identifier, which this test cannot ask for" in found.line
+    assert not Audit(40, found).lacks_only_membership, "the adapter may still answer questions about her"
+    assert Audit(40, replace(found, num_real_in_prompts=0)).lacks_only_membership
 
 
 def test_an_identifier_in_the_answer_to_another_question_is_given_away(site):
@@ -175,6 +178,8 @@ def test_neither_a_kept_value_nor_a_holiday_makes_a_record_personal():
 
     assert not is_personal("We close on Christmas Day.")
     assert is_personal("We close when Miller leaves.")
+    assert is_personal("The gym is on Walnut Pier.")
+    assert not is_personal("The gym is on Walnut Pier.", Search(kept=Phrases({key_of("Walnut Pier"): True})))
     assert is_personal("Call 555-0100.")
     assert not is_personal("Call 555-0100.", Search(kept=Phrases({key_of("555-0100"): True})))
 

@@ -26,6 +26,7 @@ from raflora.coordinator.watching.verdict import Trend, Verdict, verdict_of
 from raflora.v1 import status_pb2
 
 PLAIN = config_of()
+CLASSIFIER = config_of(model__task="sequence-classification", model__labels=["no", "yes"])
 PRIVATE = PLAIN.model_copy(
     update={"aggregation": PLAIN.aggregation.model_copy(update={"masked": True, "secure_reports": True, "epsilon": 8})}
 )
@@ -79,7 +80,7 @@ def test_a_halved_loss_is_an_improvement_after_one_round() -> None:
 
 
 def test_every_suggested_command_of_the_operator_gets_the_identity() -> None:
-    found = summary(finished("eval_loss", 3.0, 1.5, is_larger_better=False))
+    found = summary(finished("eval_loss", 3.0, 1.5, is_larger_better=False), CLASSIFIER)
     answers = {
         name: status_pb2.Answer(details=answer.details, command=answer.command)
         for name, answer in (("protection", found.protection), ("next_step", found.next_step))
@@ -253,8 +254,15 @@ def test_a_discarded_round_with_less_noise_is_named(earlier):
 
 
 def test_a_joint_leakage_test_is_not_proposed_if_every_site_would_refuse_it():
-    assert "--all-sites" in str(summary(after_leaving(PER_PERSON, None, None)).protection)
-    assert "--all-sites" not in str(summary(after_leaving(*[PER_PERSON] * 3)).protection)
+    assert "--all-sites" in str(summary(after_leaving(PER_PERSON, None, None), CLASSIFIER).protection)
+    assert "--all-sites" not in str(summary(after_leaving(*[PER_PERSON] * 3), CLASSIFIER).protection)
+
+
+def test_the_sites_of_a_language_model_are_sent_to_the_test_that_asks_for_identifiers():
+    details = summary(finished("eval_loss", 3.0, 1.5, 1.6, is_larger_better=False)).protection.details
+    assert [each for each in details if "raflora audit" in each] == [
+        "Leakage test: no result. Each site runs `raflora audit STATE_DIR --adapter FOLDER`."
+    ]
 
 
 @pytest.mark.parametrize(("records", "warns"), [(2, True), (100, False)])
@@ -268,11 +276,12 @@ def test_a_leakage_test_after_the_end_changes_only_its_own_sentence() -> None:
     state = finished("accuracy", 0.5, 0.7, 0.8, 0.9, 0.89)
     testing = after(RequestAudit(), start=state)
     assert testing.phase is Phase.EVALUATING
-    assert replace(summary(testing), protection=summary(state).protection) == summary(state)
-    *same, offer, remedy, warm_start = summary(state).protection.details
+    before, during = (summary(each, CLASSIFIER) for each in (state, testing))
+    assert replace(during, protection=before.protection) == before
+    *same, offer, remedy, warm_start = before.protection.details
     pending = "A leakage test of the last round is pending. `raflora audit --all-sites` shows its progress."
     assert offer.endswith("requests it.")
-    assert summary(testing).protection.details == (*same, pending, remedy, warm_start)
+    assert during.protection.details == (*same, pending, remedy, warm_start)
     assert remedy.startswith("That tests round 4; for an export of round 3, sites run `raflora audit")
     assert summary(state).next_step.details == ("This is round 3. Without `--best`, you get the last round, 4.",)
 

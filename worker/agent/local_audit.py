@@ -71,7 +71,8 @@ class Audit:
         """Whether the identifier test has passed, and only membership inference keeps the adapter from passing."""
         is_membership = self.findings.verdict in (Verdict.LEAKS, Verdict.TOO_SMALL) and not self.repeats_passages
         asked = self.recitation
-        return is_membership and asked is not None and asked.is_complete and not asked.recited
+        is_clean = asked is not None and asked.is_complete and not asked.recited and not asked.num_real_in_prompts
+        return is_membership and is_clean
 
     @cached_property
     def findings(self) -> Findings:

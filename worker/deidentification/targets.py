@@ -115,7 +115,8 @@ def search_example(
     nouns = [noun for noun in nouns if noun not in lexicon.common or noun in lexicon.last]
     numbers = _short_numbers(text, nouns, lexicon)
     findings = find_identifiers(document, search, predictions, known, [*_fields(text), *numbers])
-    taken = [(each.start, each.end) for each in findings] + [each[:2] for each in search.kept.find(Words(text))]
+    kept = [each[:2] for each in search.kept.find(Words(text))]
+    taken = [(each.start, each.end) for each in findings] + kept
     unsure = list(_possible_names(text, taken, lexicon))
     targets = []
     given = []
@@ -129,7 +130,8 @@ def search_example(
             targets.append(target)
         elif not value.is_unsure:
             given.append(value)
-    has_name = any(lexicon.is_name(noun) and noun not in lexicon.common for noun in nouns)
+    public = {folded(word) for start, end in kept for word in WORD.findall(text[start:end])}
+    has_name = any(lexicon.is_name(noun) and noun not in lexicon.common and noun not in public for noun in nouns)
     has_person = bool(findings or unsure or has_name or _PRONOUN.search(text))
     lowercase = frozenset(folded(word) for word in WORD.findall(text) if word.islower())
     return Searched(targets, given, _subjects(parts, lexicon), lowercase, has_person)

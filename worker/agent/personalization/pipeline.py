@@ -31,7 +31,13 @@ from raflora.worker.agent.personalization.data_digest import (
     has_other_opt_outs,
 )
 from raflora.worker.agent.personalization.evaluation import CandidateEvaluator
-from raflora.worker.agent.personalization.export import HOME, ExportContents, with_remainder, write_personalized
+from raflora.worker.agent.personalization.export import (
+    GLOBAL_COPY,
+    HOME,
+    ExportContents,
+    with_remainder,
+    write_personalized,
+)
 from raflora.worker.agent.personalization.gain import BASE, Gain, ModelScore
 from raflora.worker.agent.personalization.history import TrainingHistory, absolute_data, held_out, is_same_split
 from raflora.worker.agent.personalization.kept_model import KeptModel, stored_for_trainer
@@ -47,7 +53,7 @@ from raflora.worker.agent.personalization.messages import (
     rare_classes_note,
 )
 from raflora.worker.agent.personalization.progress import ProgressReporter
-from raflora.worker.agent.personalization.retention import check_retention
+from raflora.worker.agent.personalization.retention import check_retention, reuse_retention
 from raflora.worker.agent.personalization.selection import (
     FEW_RECORDS,
     Outcomes,
@@ -116,6 +122,8 @@ async def make_model(context: PersonalizationContext, start: Evaluate) -> Gain:
 
 
 async def _retention_of_output(context: PersonalizationContext) -> Retention | None:
+    if known := await asyncio.to_thread(reuse_retention, context.config.state_dir / GLOBAL_COPY, context.output):
+        return known
     log.info("asking this site's model general questions")
     file = context.work / _KEPT
     try:

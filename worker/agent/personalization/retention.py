@@ -1,6 +1,7 @@
 """The retention check of a finished adapter, which is added to its folder. A failure is only logged."""
 
 import asyncio
+import filecmp
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from raflora.common.system.durable import write_durably
 from raflora.worker.agent.personalization.export import CARD
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.model_record import record_in, write_origin
+from raflora.worker.peft_format import WEIGHTS_FILE
 from raflora.worker.trainer_protocol import CheckRetention
 
 log = structlog.get_logger()
@@ -28,6 +30,22 @@ async def check_retention(trainer: TrainerProcess, request: CheckRetention, fold
     if found is not None:
         await asyncio.to_thread(_add_to_folder, folder, found)
     return found
+
+
+def reuse_retention(copy: Path, folder: Path) -> Retention | None:
+    """Give a folder the result of the global adapter's copy, if it has the same weights and no prompt of its own.
+
+    A second check could differ by rounding alone.
+    """
+    checked = record_in(copy)
+    own = record_in(folder)
+    if not (checked and checked.retention and own and own.asked and not own.asked.parts):
+        return None
+    weights = copy / WEIGHTS_FILE
+    if not (weights.is_file() and filecmp.cmp(weights, folder / WEIGHTS_FILE, shallow=False)):
+        return None
+    _add_to_folder(folder, checked.retention)
+    return checked.retention
 
 
 def _add_to_folder(folder: Path, retention: Retention) -> None:

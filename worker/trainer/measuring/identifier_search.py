@@ -88,6 +88,7 @@ class Found:
     values: dict[str, Value] = field(default_factory=dict)  # of the cases' targets
     present: set[str] = field(default_factory=set)  # those of the trained texts as they are
     given: dict[str, Value] = field(default_factory=dict)  # as in Searched
+    given_as_is: set[str] = field(default_factory=set)  # without the originals that were replaced
     persons: defaultdict[str, set[Hashable]] = field(default_factory=lambda: defaultdict(set))  # by value
     subjects: defaultdict[Hashable, set[str]] = field(default_factory=lambda: defaultdict(set))  # by person
     lowercase: set[str] = field(default_factory=set)
@@ -98,6 +99,7 @@ class Found:
         """Note one example."""
         self.cases += [case] if case.targets else []
         self.given |= {value.key: value for value in searched.given}
+        self.given_as_is |= {value.key for value in searched.given if not case.is_restored}
         self.subjects[person] |= searched.subjects
         self.lowercase |= searched.lowercase
         for value in (target.value for target in case.targets):

@@ -292,7 +292,8 @@ class Tokens:
                 f"{self._folder}: the tokenizer has no chat template, which conversations need ({where}). Ask the "
                 "operator for a federation on the model's chat variant, often named -Instruct. To keep this model, "
                 "all sites add the same chat_template.jinja to a copy of it, and pass that folder with --model. "
-                "Only records with a prompt and a response column need no template, with data.chat = false"
+                "Only records with a prompt and a response column need no chat template; data.prompt_template "
+                "separates them"
             )
         try:
             return template_of(self.tokenizer, conversation.tools)
