@@ -17,7 +17,6 @@ from raflora.cli.main import main
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = "docs/explanation/results.md"
 BENCHMARKS = "benchmarks/README.md"
-SMALL = ("real.csv", "vision.csv")
 POOLED = "Pooled training"
 # The rows `default` of the .jsonl files have these settings. If `init` changes, run them again.
 MEASURED_DEFAULT = {
@@ -129,12 +128,21 @@ def privacy_rows():
 
 
 def small_rows():
-    rows = {(row["experiment"], row["arm"].removesuffix("-rank-128")): row for name in SMALL for row in measured(name)}
+    rows = {(row["experiment"], row["arm"].removesuffix("-rank-128")): row for row in measured("real.csv")}
     return [
         [figure_of(rows.get((name, each))) for each in ("pooled", "default", "secure")]
         for name, arm in rows
         if arm == "default" and (name, "pooled") in rows
     ]
+
+
+def vision_rows():
+    cells = {
+        (row["experiment"], row["arm"]): f"{figure_of(row)} ({float(row['loss']):.2f})"
+        for row in measured("vision.csv")
+    }
+    arms = ("pooled", "default", "recipe-4")
+    return [[cells[name, arm] for arm in arms] for name in ("vision-pacs", "vision-pacs-skewed")]
 
 
 def rows_in(name):
@@ -163,6 +171,7 @@ def small_budget_rows():
         (RESULTS, "Protection", private_language_rows),
         (RESULTS, "Protection, task and metric", privacy_rows),
         (BENCHMARKS, "Model, sites and metric", small_rows),
+        (BENCHMARKS, "Sites of the vision-language model", vision_rows),
         (BENCHMARKS, "Epsilon", small_budget_rows),
     ],
 )
