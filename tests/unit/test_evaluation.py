@@ -21,6 +21,7 @@ from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.loading import load_data
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer import process as trainer
+from raflora.worker.trainer import progress
 from raflora.worker.trainer.measuring.evaluation import (
     EvaluationOptions,
     TestData,
@@ -325,6 +326,8 @@ def test_dropout_from_earlier_training_does_not_affect_an_evaluation(site: Site)
 def test_a_stop_request_interrupts_generation(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for of_the_whole_process in ("set_up_logs", "_set_up_libraries"):
         monkeypatch.setattr(trainer, of_the_whole_process, lambda *_, **__: None)
+    # Every token must report, since a fast machine generates all of them between two rate-limited reports.
+    monkeypatch.setattr(progress, "PROGRESS_SECONDS", 0.0)
     path = tmp_path / "train.jsonl"
     path.write_text("".join(json.dumps(row) + "\n" for row in problems(10)))
     config = WorkerConfig(
