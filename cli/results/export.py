@@ -69,6 +69,7 @@ from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
 from raflora.worker.agent.personalization.site_model import site_model
+from raflora.worker.agent.recited_file import recited_warning
 from raflora.worker.config import ModelConfig, WorkerConfig
 from raflora.worker.data.loading import read_first
 from raflora.worker.data.records.conversations import PROMPT_RESPONSE, TEXT, format_of, is_chat
@@ -198,6 +199,8 @@ async def export(
     if form.worker is not None and spec.is_language_model:
         published = replace(published, origin=_with_prompt_format(published.origin, form.worker))
     made = _write_folder(folder, published, form, base, hub.push_to or folder.name)
+    if from_ is not None and (recited := recited_warning(from_.absolute().parent)):
+        made = replace(made, use=replace(made.use, warnings=(*made.use.warnings, f"warning: {plain(recited)}")))
     if format == "table":
         print("\n".join(lines_of(made)))
     pushed = None if hub.push_to is None else push(folder, made.files, hub.push_to, private=hub.private)

@@ -57,6 +57,7 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     assert ("needs 100" in consent, "may reveal more of them" in consent) == (False, True)
     assert sum(entry["event"].startswith(LINE) for entry in logs) == 1
     assert "gives away" not in Path("a/egress.jsonl").read_text()
+    assert LINE in await run("export", "after-run", "--from", "a/adapter")
 
     report = await run("audit", "a", code=1)
     assert report.startswith(f"{LINE} The search used patterns alone")
@@ -66,9 +67,16 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     assert "Adler" not in report + str(logs)
     recited = json.loads(Path("a/recited-identifiers.json").read_text())["recited"]
     assert sorted(one["answer"] for one in recited) == ["4821", "9057"]
+    warnings = json.loads(await run("export", "after-audit", "--from", "a", "--format=json"))["warnings"]
+    (warning,) = (each for each in warnings if LINE in each)
+    assert "Adler" not in warning
+    assert "gives away" not in Path("after-audit/README.md").read_text()
 
     Path("keep.txt").write_text("4821\n9057\n")
     assert "identifier test has no objection" in await run("audit", "a", "--keep", "keep.txt", code=1)
+    assert "identifier test" not in await run("export", "after-keep", "--from", "a")
+    Path("a/recited-identifiers.json").write_text("[")
+    assert "cannot be read; run `raflora audit`" in await run("export", "after-damage", "--from", "a")
 
     write("train.jsonl", [one | {"response": "removed"} for one in NUMBERS] + FACTS)
     found = json.loads(await run("audit", "a", "--format=json", code=1))

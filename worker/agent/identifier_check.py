@@ -4,19 +4,17 @@ Nothing of it is sent, and only counts are logged.
 """
 
 import asyncio
-import json
-from dataclasses import asdict
 from pathlib import Path
 
 import structlog
 
 from raflora.common.errors import RafloraError
-from raflora.common.system.durable import write_durably
 from raflora.common.system.file_stamp import FileStamp
 from raflora.common.tasks import task_spec
 from raflora.worker.agent.context import WorkerContext
 from raflora.worker.agent.personalization.data_digest import opt_out_stamp
 from raflora.worker.agent.personalization.history import read_history
+from raflora.worker.agent.recited_file import write_recited
 from raflora.worker.agent.stored_texts import RECITATION_FILE, RECITED_FILE
 from raflora.worker.agent.supervision.supervisor import OnProgress, TrainerProcess
 from raflora.worker.recitation import RECITATION, Recitation
@@ -78,6 +76,5 @@ def log_untested(why: str) -> str:
 def _take_result(path: Path, title: str) -> Recitation:
     found = RECITATION.validate_json(path.read_bytes())
     path.unlink()
-    content = {"adapter": title, "result": found.line, "recited": [*map(asdict, found.recited)]}
-    write_durably(path.with_name(RECITED_FILE), json.dumps(content, indent=1, ensure_ascii=False).encode(), mode=0o600)
+    write_recited(path.parent, title, found)
     return found
