@@ -193,7 +193,7 @@ def _conclusion(plan: FederationPlan, assumed: PlanAssumptions) -> Iterator[str]
     yield f"This plan is for {counted(len(assumed.inputs.sites), 'site')} at rank {ranks}."
     if all(level.least_bytes for level in levels):
         yield (
-            f"A site needs about {_span([level.least_bytes for level in levels], _gibibytes)} of GPU memory, or "
+            f"On a GPU, a site needs about {_span([level.least_bytes for level in levels], _gibibytes)} of memory, or "
             f"{_span([level.footprint.total_bytes for level in levels], _gibibytes)} for full speed."
         )
     if assumed.gpu:

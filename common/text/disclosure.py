@@ -34,9 +34,9 @@ SHORT_ROUNDS = (
     "--set policy.min_examples=N"
 )
 MAX_PASSES = (
-    "these updates make up to {passes:g} passes over this site's records, or up to three times as many if it has fewer "
-    "than {records} of them. If all sites are so small, the coordinator adds that many fewer. The operator can add "
-    "passes, and so can the rule for a federation with few records"
+    "training makes up to {passes:g} passes over this site's records. A site with fewer than {records} records trains "
+    "each one up to three times per pass. The operator can add passes, and so can the coordinator if the whole "
+    "federation has few records"
 )
 PARTIAL_UPDATES = (
     "if a round's time runs out, an update from fewer records, which reveals more of each, and its number of steps: "

@@ -118,7 +118,7 @@ def test_without_torch_the_plan_opens_with_its_conclusion_and_writes_nothing(tmp
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
     assert (done.returncode, done.stderr) == (0, "")
     conclusion = done.stdout.partition("\n\n")[0]
-    assert "GPU memory" in conclusion
+    assert "On a GPU, a site needs about" in conclusion
     assert "900 persons" in conclusion
     assert "exact" not in done.stdout.split()
     assert [path.name for path in tmp_path.iterdir()] == ["model"]
