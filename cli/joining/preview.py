@@ -18,8 +18,7 @@ from raflora.cli.support.formatting import plain
 from raflora.common.errors import ConfigError
 from raflora.common.modes import Protection
 from raflora.common.privacy.noise import DEFAULT_DELTA
-from raflora.common.recipe.defaults import RECIPE_5
-from raflora.common.recipe.round_plan import MAX_ROUNDS
+from raflora.common.recipe.round_plan import MAX_EPOCH_PARTS, MAX_ROUNDS, min_batches_for
 from raflora.common.reports.counts import CountsStatus, class_names, explain_status
 from raflora.common.reports.data_findings import site_findings
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
@@ -368,8 +367,15 @@ def _planned_rounds(config: WorkerConfig, handshake: HandshakeResult) -> Iterato
     what = "An update or a sketch" if sends_sketch else "An update"
     yield disclosure.SHORT_ROUNDS.format(rounds=MAX_ROUNDS, what=what, records=fewest)
     if handshake.max_passes:
-        small = RECIPE_5.parts * MIN_BATCHES * handshake.batch_size  # with fewer, a site has fewer parts
-        yield disclosure.MAX_PASSES.format(passes=handshake.max_passes, records=small)
+        # A site that cannot fill all parts of a pass repeats some. It is not told their number before it joins.
+        batch_size = max(1, handshake.batch_size)
+        in_part = batch_size * min_batches_for(config.policy.min_examples, batch_size)
+        yield disclosure.MAX_PASSES.format(
+            passes=handshake.max_passes,
+            records=MAX_EPOCH_PARTS * in_part,
+            unit="packed sequences" if config.data.packing else "records",
+            repeats=MAX_EPOCH_PARTS,
+        )
 
 
 def _listed_words(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:

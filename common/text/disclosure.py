@@ -34,8 +34,8 @@ SHORT_ROUNDS = (
     "--set policy.min_examples=N"
 )
 MAX_PASSES = (
-    "training makes up to {passes:g} passes over this site's records. A site with fewer than {records} records trains "
-    "each one up to three times per pass. The operator can add passes, and so can the coordinator if the whole "
+    "the rounds make up to {passes:g} passes over this site's records. If it has fewer than {records:,} {unit}, a pass "
+    "can train each one up to {repeats} times. The operator can add passes, and so can the coordinator if the whole "
     "federation has few records"
 )
 PARTIAL_UPDATES = (

@@ -1,5 +1,6 @@
 """The short form of the joining summary says who can read what, and loses no upload and no warning."""
 
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -9,10 +10,14 @@ import pytest
 from raflora.cli.joining.consent_record import read_consent, record_consent
 from raflora.cli.joining.lines import Line, section, shortened
 from raflora.cli.joining.preview import privacy_lines, upload_lines
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.epoch_parts import plan_for_site
+from raflora.common.recipe.round_plan import MAX_EPOCH_PARTS
 from raflora.common.reports.quantities import QUANTITIES
 from raflora.worker.agent.messages import HandshakeResult, ModelRequest
 from raflora.worker.config import WorkerConfig
 
+BATCH_SIZE = 16
 SECURE = {"min_organisations": 3, "sums_reports": True}
 MODES = {"plain": {}, "secure": SECURE, "private": {**SECURE, "epsilon": 8}}
 BUDGET = {"privacy": {"epsilon": 8, "metrics": "noised"}}
@@ -22,7 +27,9 @@ def terms(folder: Path, mode: str, task: str = "causal-lm", **policy: Any) -> tu
     """Return the lines on uploads and on privacy, in a federation that asks for everything."""
     settings = {"state_dir": folder, "model": {"path": "tiny"}, "data": {"train": "a.jsonl"}, "policy": policy}
     config = WorkerConfig.model_validate(settings)
-    handshake = HandshakeResult(1, "fed", ModelRequest("tiny", "", task, (), ("q",), (), 8, 0), 16, **MODES[mode])
+    handshake = HandshakeResult(
+        1, "fed", ModelRequest("tiny", "", task, (), ("q",), (), 8, 0), BATCH_SIZE, **MODES[mode]
+    )
     handshake = replace(handshake, wants_reports=True, wants_sums=tuple(QUANTITIES), wants_retention=True)
     handshake = replace(handshake, wants_statistics=task != "causal-lm", plans_rounds=True, max_passes=3)
     return [*upload_lines(config, handshake)], [*privacy_lines(config, handshake)]
@@ -54,6 +61,18 @@ def test_a_secure_site_that_sends_its_own_results_is_told_that_they_are_readable
 def test_a_site_without_a_budget_is_not_promised_noise(tmp_path) -> None:
     assert "without noise and summed" in shortened(terms(tmp_path, "private")[0])[0]
     assert "with noise and summed" in shortened(terms(tmp_path, "private", **BUDGET)[0])[0]
+
+
+@pytest.mark.parametrize("min_examples", [1, 64, 100])
+def test_a_site_repeats_its_records_no_more_than_the_consent_says(min_examples, tmp_path) -> None:
+    uploads, _ = terms(tmp_path, "plain", min_examples=min_examples)
+    stated = re.search(r"fewer than (\d+) records, a pass can train each one up to (\d+) times", " ".join(uploads))
+    threshold, most = map(int, stated.groups())
+    for parts in range(2, MAX_EPOCH_PARTS + 1):
+        plan = TrainingPlan(1e-3, 0, 1.0, BATCH_SIZE, 0.0, 1.0, 0, 0, uses_moments=True, epoch_parts=parts)
+        for records in range(min_examples, threshold + 16):
+            repeats = parts / plan_for_site(plan, records, min_examples).epoch_parts
+            assert repeats <= (most if records < threshold else 1), (parts, records)
 
 
 def test_a_declined_upload_is_not_named(tmp_path) -> None:
