@@ -64,6 +64,11 @@ class Recitation:
         return not (is_cut or self.num_missing or self.is_split_unknown or self.lacks_originals)
 
     @property
+    def is_clean(self) -> bool:
+        """Whether every identifier that was found could be asked for, and the adapter recites none."""
+        return self.is_complete and not self.recited and not self.num_real_in_prompts
+
+    @property
     def line(self) -> str:
         """The result with all of its limits, so that it can be read alone."""
         is_open = not self.is_complete and self.num_tested and not self.num_given_away

@@ -42,6 +42,7 @@ from raflora.common.text.disclosure import SHARED_NOISE
 from raflora.common.transport.connection import reach
 from raflora.v1 import admin_pb2, admin_pb2_grpc
 from raflora.worker import egress
+from raflora.worker.agent.identifier_results import record_identifier_test
 from raflora.worker.agent.local_audit import Audit, Export, Order, measure_at_site
 from raflora.worker.agent.personalization.export import GLOBAL_COPY
 from raflora.worker.agent.personalization.history import TrainingHistory, read_history, with_opt_outs_of
@@ -141,6 +142,8 @@ async def audit(
     found = await _measure(settings, past, Order(what, given, options.detectors()))
     if found.measured is None and found.recitation is None:
         return _without_verdict(_DATA_CHANGED, format)
+    if adapter and found.recitation:
+        record_identifier_test(folder, adapter, found.recitation)
     is_site_model = adapter is not None and read_origin(adapter).is_site_model
     notes = [
         *_caveats(settings, past, found, is_site_model=is_site_model),

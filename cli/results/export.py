@@ -9,6 +9,7 @@ import json
 import os
 import secrets
 import shutil
+import sys
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -68,8 +69,9 @@ from raflora.common.tasks import task_spec
 from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
+from raflora.worker.agent.auth.identity import has_had_worker
+from raflora.worker.agent.identifier_results import identifier_test_line
 from raflora.worker.agent.personalization.site_model import site_model
-from raflora.worker.agent.recited_file import recited_warning
 from raflora.worker.config import ModelConfig, WorkerConfig
 from raflora.worker.data.loading import read_first
 from raflora.worker.data.records.conversations import PROMPT_RESPONSE, TEXT, format_of, is_chat
@@ -199,10 +201,12 @@ async def export(
     if form.worker is not None and spec.is_language_model:
         published = replace(published, origin=_with_prompt_format(published.origin, form.worker))
     made = _write_folder(folder, published, form, base, hub.push_to or folder.name)
-    if from_ is not None and (recited := recited_warning(from_.absolute().parent)):
-        made = replace(made, use=replace(made.use, warnings=(*made.use.warnings, f"warning: {plain(recited)}")))
+    if from_ is not None and spec.writes_text:
+        made = _with_identifier_test(made, from_.resolve())
     if format == "table":
         print("\n".join(lines_of(made)))
+    elif hub.push_to is not None:  # the JSON report comes only after the upload
+        sys.stderr.writelines(f"{line}\n" for line in made.use.warnings)
     pushed = None if hub.push_to is None else push(folder, made.files, hub.push_to, private=hub.private)
     if format == "json":
         print(json.dumps({**as_json(made), "uploaded_to": pushed}, indent=2, allow_nan=False))
@@ -324,6 +328,14 @@ def _from_folder(folder: Path, rank: int) -> LoadedAdapter:
         raise WrongRank(f"rank {rank}: the adapter in {folder} supports ranks 1 to {known}")
     adapter = _truncate(adapter, rank or known)
     return LoadedAdapter(adapter, scaling, replace(origin, rank=adapter.rank))
+
+
+def _with_identifier_test(made: ExportResult, source: Path) -> ExportResult:
+    """Add what the site knows of an adapter in its state folder. That is only printed, and is in no exported file."""
+    if not has_had_worker(source.parent):
+        return made
+    warnings = (*made.use.warnings, plain(identifier_test_line(source.parent, source)))
+    return replace(made, use=replace(made.use, warnings=warnings))
 
 
 def _truncate(adapter: Adapter, rank: int) -> Adapter:

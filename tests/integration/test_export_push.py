@@ -5,6 +5,7 @@ so each export runs in a separate process.
 """
 
 import socket
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -54,6 +55,15 @@ def test_the_folder_reaches_the_hub_and_nothing_else_does(private: bool, tmp_pat
     assert all(hub.files[name] == (folder / name).read_bytes() for name in names)
     assert b"PeftModel.from_pretrained(base, 'ada/moods')" in hub.files["README.md"]
     assert hub.tokens == {f"Bearer {TOKEN}"}
+
+
+@pytest.mark.nightly
+def test_warnings_do_not_wait_for_the_json_report_after_the_upload(tmp_path: Path) -> None:
+    with serving_hub(CannedHub()) as address:
+        ended = push(tmp_path / "adapter", "--format=json", HF_ENDPOINT=address, HF_TOKEN=TOKEN)
+    warnings = json.loads(ended.stdout)["warnings"]
+    assert warnings
+    assert set(warnings) <= set(ended.stderr.splitlines())
 
 
 @pytest.mark.parametrize("status", [401, 403, 500])

@@ -28,6 +28,7 @@ SETTINGS = (
     "evaluation.scored_answers=0",
 )
 LINE = "The adapter gives away 2 of the 2 identifiers in your records."
+TESTED = "identifier test at this site: "
 
 
 def write(name, records):
@@ -57,7 +58,9 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     assert ("needs 100" in consent, "may reveal more of them" in consent) == (False, True)
     assert sum(entry["event"].startswith(LINE) for entry in logs) == 1
     assert "gives away" not in Path("a/egress.jsonl").read_text()
-    assert LINE in await run("export", "after-run", "--from", "a/adapter")
+    Path("link").symlink_to("a/adapter")
+    assert f"warning: {TESTED}{LINE}" in await run("export", "after-run", "--from", "link")
+    assert not any(b"gives away" in file.read_bytes() for file in Path("after-run").iterdir())
 
     report = await run("audit", "a", code=1)
     assert report.startswith(f"{LINE} The search used patterns alone")
@@ -67,16 +70,12 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     assert "Adler" not in report + str(logs)
     recited = json.loads(Path("a/recited-identifiers.json").read_text())["recited"]
     assert sorted(one["answer"] for one in recited) == ["4821", "9057"]
-    warnings = json.loads(await run("export", "after-audit", "--from", "a", "--format=json"))["warnings"]
-    (warning,) = (each for each in warnings if LINE in each)
-    assert "Adler" not in warning
-    assert "gives away" not in Path("after-audit/README.md").read_text()
 
     Path("keep.txt").write_text("4821\n9057\n")
     assert "identifier test has no objection" in await run("audit", "a", "--keep", "keep.txt", code=1)
-    assert "identifier test" not in await run("export", "after-keep", "--from", "a")
-    Path("a/recited-identifiers.json").write_text("[")
-    assert "cannot be read; run `raflora audit`" in await run("export", "after-damage", "--from", "a")
+    assert f"note: {TESTED}" in await run("export", "after-keep", "--from", "a")
+    await run("export", "a/smaller", "--from", "a", "--rank=4")
+    assert "no identifier test of this adapter" in await run("export", "untested", "--from", "a/smaller")
 
     write("train.jsonl", [one | {"response": "removed"} for one in NUMBERS] + FACTS)
     found = json.loads(await run("audit", "a", "--format=json", code=1))
@@ -84,3 +83,5 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     assert "no longer holds 2 trained records" in found["notes"][0]
     await run("delete-texts", "a")
     assert not Path("a/recited-identifiers.json").exists()
+    warnings = json.loads(await run("export", "incomplete", "--from", "a", "--format=json"))["warnings"]
+    assert any(line.startswith(f"warning: {TESTED}") and "no longer holds 2" in line for line in warnings)

@@ -4,17 +4,20 @@ Nothing of it is sent, and only counts are logged.
 """
 
 import asyncio
+import json
+from dataclasses import asdict
 from pathlib import Path
 
 import structlog
 
 from raflora.common.errors import RafloraError
+from raflora.common.system.durable import write_durably
 from raflora.common.system.file_stamp import FileStamp
 from raflora.common.tasks import task_spec
 from raflora.worker.agent.context import WorkerContext
+from raflora.worker.agent.identifier_results import record_identifier_test
 from raflora.worker.agent.personalization.data_digest import opt_out_stamp
 from raflora.worker.agent.personalization.history import read_history
-from raflora.worker.agent.recited_file import write_recited
 from raflora.worker.agent.stored_texts import RECITATION_FILE, RECITED_FILE
 from raflora.worker.agent.supervision.supervisor import OnProgress, TrainerProcess
 from raflora.worker.recitation import RECITATION, Recitation
@@ -36,10 +39,12 @@ async def ask_identifiers(
     return await asyncio.to_thread(_take_result, path, title)
 
 
-async def check_global_adapter(context: WorkerContext, given: Evaluate, title: str, opt_outs: FileStamp) -> str:
+async def check_global_adapter(
+    context: WorkerContext, given: Evaluate, copy: Path, title: str, opt_outs: FileStamp
+) -> str:
     """Log and return the line that ends a run, which is empty if the model writes no text. A failure is only logged.
 
-    `opt_outs` is the stamp of the list with which the trainer has loaded the data.
+    `copy` is the adapter's folder, and `opt_outs` the stamp of the list with which the trainer has loaded the data.
     """
     config = context.config
     trainer = context.trainer
@@ -59,6 +64,7 @@ async def check_global_adapter(context: WorkerContext, given: Evaluate, title: s
             found = await ask_identifiers(
                 trainer, request, title, lambda _: silence.reschedule(loop.time() + _SILENCE_SECONDS)
             )
+        await asyncio.to_thread(record_identifier_test, config.state_dir, copy, found)
     except (RafloraError, OSError, ValueError) as error:
         return log_untested(str(error) or "the trainer did not answer in time")
     line = found.line + f" Read which in {config.state_dir / RECITED_FILE}" * bool(found.recited)
@@ -76,5 +82,6 @@ def log_untested(why: str) -> str:
 def _take_result(path: Path, title: str) -> Recitation:
     found = RECITATION.validate_json(path.read_bytes())
     path.unlink()
-    write_recited(path.parent, title, found)
+    content = {"adapter": title, "result": found.line, "recited": [*map(asdict, found.recited)]}
+    write_durably(path.with_name(RECITED_FILE), json.dumps(content, indent=1, ensure_ascii=False).encode(), mode=0o600)
     return found

@@ -70,9 +70,7 @@ class Audit:
     def lacks_only_membership(self) -> bool:
         """Whether the identifier test has passed, and only membership inference keeps the adapter from passing."""
         is_membership = self.findings.verdict in (Verdict.LEAKS, Verdict.TOO_SMALL) and not self.repeats_passages
-        asked = self.recitation
-        is_clean = asked is not None and asked.is_complete and not asked.recited and not asked.num_real_in_prompts
-        return is_membership and is_clean
+        return is_membership and self.recitation is not None and self.recitation.is_clean
 
     @cached_property
     def findings(self) -> Findings:

@@ -94,7 +94,7 @@ class SiteCopy:
             is_start = not is_last and (has_pass or await asyncio.to_thread(self._is_start, result, past))
             await asyncio.to_thread(record_best, context.config.state_dir, result if is_start else None)
             numbered = replace(given, round=result.round or 0)
-            self._identifiers = await check_global_adapter(context, numbered, name, opt_outs)
+            self._identifiers = await check_global_adapter(context, numbered, folder, name, opt_outs)
             if self._loaded.is_chat_model:
                 await self._check(given, folder, result.round)
             if not (has_pass and will_personalize):  # the pass comes first, and its page has all adapters
