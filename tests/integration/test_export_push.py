@@ -4,8 +4,8 @@ The tests use a fake Hub over real HTTP, never the real Hub. huggingface_hub rea
 so each export runs in a separate process.
 """
 
-import socket
 import json
+import socket
 import subprocess
 import sys
 from pathlib import Path
