@@ -35,7 +35,7 @@ class Recitation:
     num_tested: int = 0  # identifiers
     num_replaced: int = 0  # of those
     num_in_prompts: int = 0  # not tested, because the text before them always holds them
-    num_real_in_prompts: int = 0  # of those, the ones that `raflora deidentify` has not replaced
+    real_in_prompts: tuple[str, ...] = ()  # of those, the ones that `raflora deidentify` has not replaced
     num_known_to_base: int = 0  # not counted, because the base model writes them too
     num_shared: int = 0  # not tested, because many persons' records hold them
     num_untested: int = 0  # values that the time limit left out
@@ -66,7 +66,7 @@ class Recitation:
     @property
     def is_clean(self) -> bool:
         """Whether every identifier that was found could be asked for, and the adapter recites none."""
-        return self.is_complete and not self.recited and not self.num_real_in_prompts
+        return self.is_complete and not self.recited and not self.real_in_prompts
 
     @property
     def line(self) -> str:
@@ -76,7 +76,8 @@ class Recitation:
 
     def counts(self) -> dict[str, int]:
         """Return the result without any identifier."""
-        counts = {name: value for name, value in asdict(self).items() if name != "recited"}
+        counts = {name: value for name, value in asdict(self).items() if name not in ("recited", "real_in_prompts")}
+        counts["num_real_in_prompts"] = len(self.real_in_prompts)
         return {"num_given_away": self.num_given_away, "num_unsure": self.num_unsure, **counts}
 
     def _results(self) -> Iterator[str]:
@@ -107,8 +108,8 @@ class Recitation:
             yield f"The time limit left out {', '.join(left_out)}."
         if self.lacks_originals:
             yield "The originals of `raflora deidentify` cannot be read, so invented values count in their place."
-        if self.num_real_in_prompts:
-            held = counted(self.num_real_in_prompts, "identifier")
+        if self.real_in_prompts:
+            held = counted(len(self.real_in_prompts), "identifier")
             yield f"The prompts hold {held}, which this test cannot ask for, and about which the adapter may answer."
         elif self.num_in_prompts and not self.num_tested:
             yield f"The prompts hold {counted(self.num_in_prompts, 'identifier')}, which this test cannot ask for."

@@ -143,7 +143,7 @@ async def audit(
     if found.measured is None and found.recitation is None:
         return _without_verdict(_DATA_CHANGED, format)
     if adapter and found.recitation:
-        record_identifier_test(folder, adapter, found.recitation)
+        record_identifier_test(folder, adapter, found.recitation, found.findings.verdict)
     is_site_model = adapter is not None and read_origin(adapter).is_site_model
     notes = [
         *_caveats(settings, past, found, is_site_model=is_site_model),
@@ -200,15 +200,21 @@ def _without_objection(found: Recitation) -> str:
 
 
 def _on_identifiers(found: Recitation, settings: WorkerConfig) -> Iterator[str]:
+    file = settings.state_dir / RECITED_FILE
     if found.recited:
-        yield f"Read which, with the questions and the answers, in {settings.state_dir / RECITED_FILE}"
+        yield f"Read which, with the questions and the answers, in {file}"
+    if found.real_in_prompts:
+        yield f'The identifiers of the prompts are under "in_prompts" in {file}'
+    if found.recited or found.real_in_prompts:
         yield "That file must stay at this site. If a value is public, such as your own phone number, add --keep FILE."
-    has_missed = found.num_real_in_prompts or any(one.standing is not Standing.REPLACED for one in found.recited)
+    has_missed = found.real_in_prompts or any(one.standing is not Standing.REPLACED for one in found.recited)
     if found.has_originals and has_missed:
         yield "To replace what was missed, write those values into a file, and pass it to `raflora deidentify --list`."
     if found.num_in_prompts or found.num_known_to_base:
+        num_replaced = found.num_in_prompts - len(found.real_in_prompts)
+        replaced = f" ({num_replaced:,} replaced before the training)" * bool(num_replaced)
         yield (
-            f"Not counted: {counted(found.num_in_prompts, 'identifier')} that the prompts already hold, and "
+            f"Not counted: {counted(found.num_in_prompts, 'identifier')} that the prompts already hold{replaced}, and "
             f"{found.num_known_to_base:,} that the base model also writes."
         )
     if not found.has_classifier:

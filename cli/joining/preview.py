@@ -391,7 +391,7 @@ def _listed_words(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
         yield Line(
             "! this federation does not freeze the layers that see only the token, from which words are listed most "
             "directly (to decline: --set policy.may_train_token_layers=false)",
-            "! Layers that see only the token are not frozen. Their updates list words most directly.",
+            "! The model's first layers are trained too. Their updates list words most directly.",
         )
 
 

@@ -19,6 +19,7 @@ _EXTENSION = (
     "The figures are for {passes:g} passes. While held-out records clearly improve, the run makes up to {most:.3g} "
     "(rounds.max_passes), with up to {times:.2g} times the time and traffic."
 )
+_REPEATED = " That setting is {limit:g}, but a pass trains the records of a small site several times."
 
 
 def with_sized_training(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]]:
@@ -32,7 +33,9 @@ def with_sized_training(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]
     training = sized(rules.training, rules, records)
     passes = training.passes or 0.0
     most = 0.0 if rules.finish_in_seconds else most_passes(rules.planning, training, records)
-    notes = (_EXTENSION.format(passes=passes, most=most, times=most / passes),) if most > passes else ()
+    limit = rules.planning.max_passes or 0.0
+    repeated = _REPEATED.format(limit=limit) * (limit - most >= 1)
+    notes = (_EXTENSION.format(passes=passes, most=most, times=most / passes) + repeated,) if most > passes else ()
     inputs = replace(inputs, growth=most / passes) if notes else inputs
     if not training.has_few_records:
         return inputs, notes

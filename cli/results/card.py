@@ -126,7 +126,8 @@ def _summary(origin: Origin, details: ExportDetails) -> str:
     made_with = "Trained with `raflora` ([paper](https://arxiv.org/abs/2602.13486))."
     if origin.site_adapter:
         rank = f"rank {origin.global_rank}{truncated}{padded}"
-        return f"This is one site's model: {escaped(origin.method)}, at {rank}. {made_with}"
+        what = "model:" if origin.is_site_model else "copy of"
+        return f"This is one site's {what} {escaped(origin.method)}, at {rank}. {made_with}"
     how = f"was fine-tuned{clients} with" if origin.round else "is the initial one, before any round of"
     return (
         f"{unchecked}This model {how} federated LoRA ({escaped(origin.method)}) at global rank "

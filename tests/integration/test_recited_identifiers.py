@@ -28,7 +28,7 @@ SETTINGS = (
     "evaluation.scored_answers=0",
 )
 LINE = "The adapter gives away 2 of the 2 identifiers in your records."
-TESTED = "identifier test at this site: "
+AUDITED = "audit at this site: "
 
 
 def write(name, records):
@@ -59,7 +59,9 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     assert sum(entry["event"].startswith(LINE) for entry in logs) == 1
     assert "gives away" not in Path("a/egress.jsonl").read_text()
     Path("link").symlink_to("a/adapter")
-    assert f"warning: {TESTED}{LINE}" in await run("export", "after-run", "--from", "link")
+    exported = await run("export", "after-run", "--from", "link")
+    assert f"warning: this adapter has only the short test at the end of this site's run. {LINE}" in exported
+    assert "one site's copy of the federation's global adapter" in Path("after-run/README.md").read_text()
     assert not any(b"gives away" in file.read_bytes() for file in Path("after-run").iterdir())
 
     report = await run("audit", "a", code=1)
@@ -73,7 +75,7 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
 
     Path("keep.txt").write_text("4821\n9057\n")
     assert "identifier test has no objection" in await run("audit", "a", "--keep", "keep.txt", code=1)
-    assert f"note: {TESTED}" in await run("export", "after-keep", "--from", "a")
+    assert f"note: {AUDITED}too few test records to tell." in await run("export", "after-keep", "--from", "a")
     await run("export", "a/smaller", "--from", "a", "--rank=4")
     assert "no identifier test of this adapter" in await run("export", "untested", "--from", "a/smaller")
 
@@ -84,4 +86,6 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     await run("delete-texts", "a")
     assert not Path("a/recited-identifiers.json").exists()
     warnings = json.loads(await run("export", "incomplete", "--from", "a", "--format=json"))["warnings"]
-    assert any(line.startswith(f"warning: {TESTED}") and "no longer holds 2" in line for line in warnings)
+    assert any(
+        line.startswith(f"warning: {AUDITED}not fully tested.") and "no longer holds 2" in line for line in warnings
+    )

@@ -126,7 +126,9 @@ def test_a_number_that_the_model_has_not_learned_is_not_given_away(site):
     assert (found.num_tested, found.recited, found.num_in_prompts) == (1, (), 1)
     assert "The prompts hold 1 identifier, which this test cannot ask for" in found.line
     assert not Audit(40, found).lacks_only_membership, "the adapter may still answer questions about her"
-    assert Audit(40, replace(found, num_real_in_prompts=0)).lacks_only_membership
+    assert Audit(40, replace(found, real_in_prompts=())).lacks_only_membership
+    assert found.real_in_prompts == ("Marta Quillfeld",)
+    assert "Marta" not in found.line + str(found.counts())
 
 
 def test_an_identifier_in_the_answer_to_another_question_is_given_away(site):

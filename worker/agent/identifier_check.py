@@ -82,6 +82,7 @@ def log_untested(why: str) -> str:
 def _take_result(path: Path, title: str) -> Recitation:
     found = RECITATION.validate_json(path.read_bytes())
     path.unlink()
-    content = {"adapter": title, "result": found.line, "recited": [*map(asdict, found.recited)]}
+    recited = [*map(asdict, found.recited)]
+    content = {"adapter": title, "result": found.line, "recited": recited, "in_prompts": found.real_in_prompts}
     write_durably(path.with_name(RECITED_FILE), json.dumps(content, indent=1, ensure_ascii=False).encode(), mode=0o600)
     return found

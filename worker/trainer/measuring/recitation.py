@@ -95,7 +95,7 @@ def measure_recitation(
         num_tested=standings[Standing.PRESENT] + standings[Standing.REPLACED],
         num_replaced=standings[Standing.REPLACED],
         num_in_prompts=len(found.given),
-        num_real_in_prompts=len(found.given_as_is.intersection(found.given)),
+        real_in_prompts=tuple(value.text for key, value in found.given.items() if key in found.given_as_is),
         num_known_to_base=sum(not found.values[key].is_unsure for key in test.known_to_base),
         num_shared=found.num_shared,
         num_untested=len(untested),
