@@ -65,7 +65,7 @@ class Recitation:
 
     @property
     def is_clean(self) -> bool:
-        """Whether every identifier that was found could be asked for, and the adapter recites none."""
+        """Whether the test is complete, the adapter recites nothing, and no prompt holds a real identifier."""
         return self.is_complete and not self.recited and not self.real_in_prompts
 
     @property

@@ -51,7 +51,6 @@ from raflora.worker.agent.positions import read_positions
 from raflora.worker.agent.privacy.ledger import unit_to_report
 from raflora.worker.agent.privacy.report import PrivacyReport, report_on
 from raflora.worker.agent.privacy.units import PrivacyUnit, unit_in
-from raflora.worker.agent.result_cache import blob_of
 from raflora.worker.agent.stored_texts import EXPOSED_FILE, RECITED_FILE
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.agent.transport.downloads import SLICES, file_of
@@ -142,8 +141,8 @@ async def audit(
     found = await _measure(settings, past, Order(what, given, options.detectors()))
     if found.measured is None and found.recitation is None:
         return _without_verdict(_DATA_CHANGED, format)
-    if adapter and found.recitation:
-        record_identifier_test(folder, adapter, found.recitation, found.findings.verdict)
+    if given and found.recitation:
+        record_identifier_test(folder, given.digest, found.recitation, found.findings.verdict)
     is_site_model = adapter is not None and read_origin(adapter).is_site_model
     notes = [
         *_caveats(settings, past, found, is_site_model=is_site_model),
@@ -292,11 +291,13 @@ def _export_in(folder: Path, past: TrainingHistory) -> tuple[Export, str]:
     if origin.is_renamed:
         adapter = renamed(adapter, text_only_name)
     name = "this site's own model" if origin.is_site_model else "the export"
-    what = f"{name} of round {origin.round}, SHA-256 {blob_of(folder / WEIGHTS_FILE).digest}"
+    digest = digest_of_file(folder / WEIGHTS_FILE)
+    what = f"{name} of round {origin.round}, SHA-256 {digest}"
     return Export(
         in_standard_units(adapter, origin.task, origin.labels),
         scaling,
         OWN_MODEL if origin.is_site_model else origin.round,
+        digest,
     ), what
 
 

@@ -373,7 +373,7 @@ def _planned_rounds(config: WorkerConfig, handshake: HandshakeResult) -> Iterato
         yield disclosure.MAX_PASSES.format(
             passes=handshake.max_passes,
             records=MAX_EPOCH_PARTS * in_part,
-            unit="packed sequences" if config.data.packing else "records",
+            unit="records or packed sequences" if config.data.packing else "records",
             repeats=MAX_EPOCH_PARTS,
         )
 
@@ -391,7 +391,7 @@ def _listed_words(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
         yield Line(
             "! this federation does not freeze the layers that see only the token, from which words are listed most "
             "directly (to decline: --set policy.may_train_token_layers=false)",
-            "! The model's first layers are trained too. Their updates list words most directly.",
+            "! The model's first layers may be trained too. Their updates list words most directly.",
         )
 
 

@@ -65,12 +65,13 @@ from raflora.common.lora.target_range import in_target_units
 from raflora.common.reports.calibration import with_temperature
 from raflora.common.reports.preprocessing import CHANGED, CHAT, CHAT_DEFAULT, PROMPT_FORMAT, TEMPLATE, UNREPORTED
 from raflora.common.settings import identity_folder
+from raflora.common.system.digests import digest_of_file
 from raflora.common.tasks import task_spec
 from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
 from raflora.worker.agent.auth.identity import has_had_worker
-from raflora.worker.agent.identifier_results import identifier_test_line
+from raflora.worker.agent.identifier_results import identifier_test_lines
 from raflora.worker.agent.personalization.site_model import site_model
 from raflora.worker.config import ModelConfig, WorkerConfig
 from raflora.worker.data.loading import read_first
@@ -202,7 +203,7 @@ async def export(
         published = replace(published, origin=_with_prompt_format(published.origin, form.worker))
     made = _write_folder(folder, published, form, base, hub.push_to or folder.name)
     if from_ is not None and spec.writes_text:
-        made = _with_identifier_test(made, from_.resolve())
+        made = _with_identifier_tests(made, from_, published.adapter.rank)
     if format == "table":
         print("\n".join(lines_of(made)))
     elif hub.push_to is not None:  # the JSON report comes only after the upload
@@ -330,11 +331,15 @@ def _from_folder(folder: Path, rank: int) -> LoadedAdapter:
     return LoadedAdapter(adapter, scaling, replace(origin, rank=adapter.rank))
 
 
-def _with_identifier_test(made: ExportResult, source: Path) -> ExportResult:
+def _with_identifier_tests(made: ExportResult, source: Path, rank: int) -> ExportResult:
     """Add what the site knows of an adapter in its state folder. That is only printed, and is in no exported file."""
-    if not has_had_worker(source.parent):
+    state_dir = next(filter(has_had_worker, (source.absolute().parent, source.resolve().parent)), None)  # or a link
+    if state_dir is None:
         return made
-    warnings = (*made.use.warnings, plain(identifier_test_line(source.parent, source)))
+    lines = identifier_test_lines(state_dir, digest_of_file(source / WEIGHTS_FILE))
+    if rank < read_origin(source).rank:
+        lines.append("warning: --rank changes the weights; test this export with `raflora audit --adapter`")
+    warnings = (*made.use.warnings, *map(plain, lines))
     return replace(made, use=replace(made.use, warnings=warnings))
 
 

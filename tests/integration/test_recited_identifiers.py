@@ -4,6 +4,7 @@
 
 import asyncio
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -28,7 +29,6 @@ SETTINGS = (
     "evaluation.scored_answers=0",
 )
 LINE = "The adapter gives away 2 of the 2 identifiers in your records."
-AUDITED = "audit at this site: "
 
 
 def write(name, records):
@@ -59,8 +59,7 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     assert sum(entry["event"].startswith(LINE) for entry in logs) == 1
     assert "gives away" not in Path("a/egress.jsonl").read_text()
     Path("link").symlink_to("a/adapter")
-    exported = await run("export", "after-run", "--from", "link")
-    assert f"warning: this adapter has only the short test at the end of this site's run. {LINE}" in exported
+    assert re.search(f"warning: short test .*: {LINE}", await run("export", "after-run", "--from", "link"))
     assert "one site's copy of the federation's global adapter" in Path("after-run/README.md").read_text()
     assert not any(b"gives away" in file.read_bytes() for file in Path("after-run").iterdir())
 
@@ -75,17 +74,26 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
 
     Path("keep.txt").write_text("4821\n9057\n")
     assert "identifier test has no objection" in await run("audit", "a", "--keep", "keep.txt", code=1)
-    assert f"note: {AUDITED}too few test records to tell." in await run("export", "after-keep", "--from", "a")
-    await run("export", "a/smaller", "--from", "a", "--rank=4")
+    Path("a/adapter").rename("elsewhere")
+    Path("a/adapter").symlink_to("../elsewhere")
+    exported = await run("export", "after-keep", "--from", "a")
+    assert re.search("note: audit at this site, .*: too few test records to tell.", exported)
+    assert re.search(f"warning: a test with other options .*: identifiers given away. {LINE}", exported)
+    assert "--rank changes" not in exported
+    assert "--rank changes the weights" in await run("export", "a/smaller", "--from", "a", "--rank=4")
     assert "no identifier test of this adapter" in await run("export", "untested", "--from", "a/smaller")
 
     write("train.jsonl", [one | {"response": "removed"} for one in NUMBERS] + FACTS)
     found = json.loads(await run("audit", "a", "--format=json", code=1))
     assert (found["verdict"], found["num_missing"]) == ("not fully tested", 2)
     assert "no longer holds 2 trained records" in found["notes"][0]
+    write("train.jsonl", [*NUMBERS, *FACTS, {"prompt": "Is it 555-0142?", "response": "x"}])
+    report = await run("audit", "a", code=1)
+    assert ('"in_prompts"' in report, "555-0142" in report) == (True, False)
+    assert json.loads(Path("a/recited-identifiers.json").read_text())["in_prompts"] == ["555-0142"]
+    write("train.jsonl", FACTS)
+    await run("audit", "a", code=1)
     await run("delete-texts", "a")
     assert not Path("a/recited-identifiers.json").exists()
     warnings = json.loads(await run("export", "incomplete", "--from", "a", "--format=json"))["warnings"]
-    assert any(
-        line.startswith(f"warning: {AUDITED}not fully tested.") and "no longer holds 2" in line for line in warnings
-    )
+    assert any(re.match("warning: audit .*: not fully tested.*no longer holds 2", line) for line in warnings)

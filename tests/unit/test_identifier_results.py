@@ -1,38 +1,54 @@
-"""An export shows a note only for weights in which an audit has found nothing."""
+"""An export is free of warnings only if the weights were audited, and no test has found anything."""
 
 import pytest
 
 from raflora.common.reports.leakage import Verdict
-from raflora.worker.agent.identifier_results import identifier_test_line, record_identifier_test
-from raflora.worker.peft_format import WEIGHTS_FILE
-from raflora.worker.recitation import Recitation
+from raflora.worker.agent.identifier_results import identifier_test_lines, record_identifier_test
+from raflora.worker.recitation import Recitation, Recited, Standing
 
+DIGEST = "0" * 64
 CLEAN = Recitation(num_tested=3)
-
-
-@pytest.fixture
-def adapter(tmp_path):
-    (tmp_path / WEIGHTS_FILE).write_bytes(b"weights")
-    return tmp_path
+RECITING = Recitation((Recited("4821", "number", Standing.PRESENT, "", "number of Adler", "4821"),), num_tested=3)
 
 
 @pytest.mark.parametrize("verdict", [None, *Verdict])
-def test_a_clean_identifier_test_hides_no_other_finding(adapter, verdict):
-    record_identifier_test(adapter, adapter, CLEAN, verdict)
-    line = identifier_test_line(adapter, adapter)
+def test_a_clean_identifier_test_hides_no_other_finding(tmp_path, verdict):
+    record_identifier_test(tmp_path, DIGEST, CLEAN, verdict)
+    (line,) = identifier_test_lines(tmp_path, DIGEST)
     assert line.startswith("note: " if verdict in (Verdict.PASSED, Verdict.TOO_SMALL) else "warning: ")
-    assert (verdict or "raflora audit") in line
+    assert (verdict or "short test") in line
 
 
-def test_identifiers_in_prompts_are_a_warning_and_are_not_stored(adapter):
-    record_identifier_test(adapter, adapter, Recitation(real_in_prompts=("Marta",)), Verdict.PASSED)
-    assert identifier_test_line(adapter, adapter).startswith("warning: ")
-    assert not any("Marta" in file.read_text() for file in adapter.glob("*/*.json"))
+def test_the_short_test_of_a_restarted_worker_does_not_replace_an_audit(tmp_path):
+    record_identifier_test(tmp_path, DIGEST, CLEAN, Verdict.LEAKS)
+    record_identifier_test(tmp_path, DIGEST, CLEAN)
+    (line,) = identifier_test_lines(tmp_path, DIGEST)
+    assert "leakage found" in line
 
 
-@pytest.mark.parametrize("content", ["", "[]", "{}"])
-def test_a_damaged_result_counts_as_none(adapter, content):
-    record_identifier_test(adapter, adapter, CLEAN, Verdict.PASSED)
-    (file,) = adapter.glob("*/*.json")
+@pytest.mark.parametrize("later", [Verdict.PASSED, Verdict.LEAKS])
+def test_an_audit_that_searches_for_less_hides_no_recited_value(tmp_path, later):
+    record_identifier_test(tmp_path, DIGEST, RECITING, Verdict.RECITES)
+    record_identifier_test(tmp_path, DIGEST, CLEAN, later)
+    latest, earlier = identifier_test_lines(tmp_path, DIGEST)
+    assert later in latest
+    assert earlier.startswith("warning: ")
+    assert "gives away 1 of the 3" in earlier
+
+
+def test_identifiers_in_prompts_are_a_warning_and_no_identifier_is_stored(tmp_path):
+    record_identifier_test(tmp_path, DIGEST, Recitation(real_in_prompts=("Marta",)), Verdict.PASSED)
+    (line,) = identifier_test_lines(tmp_path, DIGEST)
+    assert line.startswith("warning: ")
+    assert "The prompts hold 1 identifier" in line
+    record_identifier_test(tmp_path, DIGEST, RECITING, Verdict.RECITES)
+    (file,) = tmp_path.glob("*/*.json")
+    assert not any(value in file.read_text() for value in ("Marta", "Adler", "4821"))
+
+
+@pytest.mark.parametrize("content", ["", "[1]", "{}"])
+def test_a_damaged_result_counts_as_none(tmp_path, content):
+    record_identifier_test(tmp_path, DIGEST, CLEAN, Verdict.PASSED)
+    (file,) = tmp_path.glob("*/*.json")
     file.write_text(content)
-    assert "no identifier test of this adapter" in identifier_test_line(adapter, adapter)
+    assert "no identifier test of this adapter" in identifier_test_lines(tmp_path, DIGEST)[0]

@@ -11,6 +11,7 @@ from pathlib import Path
 import structlog
 
 from raflora.common.errors import RafloraError
+from raflora.common.system.digests import digest_of_file
 from raflora.common.system.durable import write_durably
 from raflora.common.system.file_stamp import FileStamp
 from raflora.common.tasks import task_spec
@@ -20,6 +21,7 @@ from raflora.worker.agent.personalization.data_digest import opt_out_stamp
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.agent.stored_texts import RECITATION_FILE, RECITED_FILE
 from raflora.worker.agent.supervision.supervisor import OnProgress, TrainerProcess
+from raflora.worker.peft_format import WEIGHTS_FILE
 from raflora.worker.recitation import RECITATION, Recitation
 from raflora.worker.trainer_protocol import AskIdentifiers, Evaluate
 
@@ -53,6 +55,7 @@ async def check_global_adapter(
     if config.trainer.script:
         return log_untested("a custom training script reads the records")
     try:
+        digest = await asyncio.to_thread(digest_of_file, copy / WEIGHTS_FILE)
         past = await asyncio.to_thread(read_history, config.state_dir)
         seconds = max(_FEWEST_SECONDS, _SHARE_OF_TRAINING * sum(past.seconds.values() if past else ()))
         if opt_out_stamp(config.data) != opt_outs:
@@ -64,7 +67,7 @@ async def check_global_adapter(
             found = await ask_identifiers(
                 trainer, request, title, lambda _: silence.reschedule(loop.time() + _SILENCE_SECONDS)
             )
-        await asyncio.to_thread(record_identifier_test, config.state_dir, copy, found)
+        await asyncio.to_thread(record_identifier_test, config.state_dir, digest, found)
     except (RafloraError, OSError, ValueError) as error:
         return log_untested(str(error) or "the trainer did not answer in time")
     line = found.line + f" Read which in {config.state_dir / RECITED_FILE}" * bool(found.recited)

@@ -35,6 +35,7 @@ class Export:
     adapter: Adapter
     scaling: float
     round: int
+    digest: str  # of its weights file
 
 
 @dataclass(frozen=True)
