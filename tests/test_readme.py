@@ -110,12 +110,13 @@ def gain_rows():
     chat, small = site_runs()
     three_passes = small.arms["default rounds.max_passes=3"]["sites"]
     models = (small.models[BASE], small.models[ALONE], small.models[OWN], three_passes, small.models[POOLED])
-    return list(map(site_cells, (*models, chat.models[BASE], chat.models[OWN])))
+    return list(map(site_cells, (*models, *(chat.models[name] for name in (BASE, ALONE, OWN, POOLED)))))
 
 
 def ratios_to_alone():
-    _, small = site_runs()
-    return [small.default["sites"][name]["test"] / alone["test"] for name, alone in small.alone.items()]
+    return [
+        run.default["sites"][name]["test"] / alone["test"] for run in site_runs() for name, alone in run.alone.items()
+    ]
 
 
 def privacy_rows():
