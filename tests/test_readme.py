@@ -69,8 +69,8 @@ def test_the_default_of_the_results_is_what_init_writes(tmp_path):
 
 
 def spread(percents):
-    """Return the mean of the seeds, with their range if there are several."""
-    span = f" ({min(percents):.0f} to {max(percents):.0f})" if percents[1:] else ""
+    """Return the mean of the seeds, with their range if they differ."""
+    span = f" ({min(percents):.0f} to {max(percents):.0f})" if len(set(percents)) > 1 else ""
     return f"{fmean(percents):.0f}{span}" if percents else "not run"
 
 

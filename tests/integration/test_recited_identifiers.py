@@ -35,14 +35,19 @@ def write(name, records):
     Path(name).write_text("".join(json.dumps(record) + "\n" for record in records))
 
 
-async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_records_cannot_pass(
-    tmp_path, monkeypatch, capsys
-):
+@pytest.fixture
+def run(capsys):
     async def run(*arguments, code=0):
         capsys.readouterr()
         assert await asyncio.to_thread(main, list(arguments)) == code
         return capsys.readouterr().out
 
+    return run
+
+
+async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_records_cannot_pass(
+    tmp_path, monkeypatch, capsys, run
+):
     monkeypatch.chdir(tmp_path)
     save_published(Path("base"), "llama", initializer_range=0.2)
     write("train.jsonl", NUMBERS * 6 + FACTS)
