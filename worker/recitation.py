@@ -44,6 +44,7 @@ class Recitation:
     num_missing: int = 0  # trained records that the data no longer holds as they were
     is_split_unknown: bool = False  # a legacy split's data has changed, so such records cannot be counted
     has_classifier: bool = False
+    has_list: bool = False  # of known values, which the site gave or `raflora deidentify` replaced
     has_originals: bool = False  # of `raflora deidentify`
     lacks_originals: bool = False  # it wrote the data, but they cannot be read
 
@@ -116,7 +117,9 @@ class Recitation:
         if self.num_shared:
             yield f"It was not asked for {counted(self.num_shared, 'value')} that many persons' records share."
         if not self.has_classifier:
-            yield "The search used patterns alone, which miss most names and some numbers."
+            used = "patterns and the listed or replaced values" if self.has_list else "patterns alone"
+            missed = "other names" if self.has_list else "names"
+            yield f"The search used {used}, which miss most {missed} and some numbers."
 
 
 RECITATION = TypeAdapter(Recitation)

@@ -73,7 +73,11 @@ _MORE_TEST_RECORDS = (
     "next federation."
 )
 _WIDER_SEARCH = f"To search for more, add --classifier {DEFAULT_CLASSIFIER} or --list FILE."
-_PASSAGES = " It repeats passages about persons."
+_PASSAGES = " The adapter repeats passages about persons."
+_INVENTED = (
+    "`raflora deidentify` wrote these records, so a name or number in a passage may be an invented one. The rest of "
+    "the passage is real: check whether it tells who the person is."
+)
 _ONLY_MEMBERSHIP = (
     "The verdict and the exit code 1 are due to membership inference alone. You can share the adapter if others may "
     "learn which records you trained on, and what those records say."
@@ -142,7 +146,8 @@ async def audit(
     if found.measured is None and found.recitation is None:
         return _without_verdict(_DATA_CHANGED, format)
     if given and found.recitation:
-        record_identifier_test(folder, given.digest, found.recitation, found.findings.verdict)
+        passages = _PASSAGES * found.repeats_passages
+        record_identifier_test(folder, given.digest, found.recitation, found.findings.verdict, passages)
     is_site_model = adapter is not None and read_origin(adapter).is_site_model
     notes = [
         *_caveats(settings, past, found, is_site_model=is_site_model),
@@ -164,6 +169,7 @@ def _report_at_site(audit: Audit, settings: WorkerConfig, caveats: Sequence[str]
             audit.recitation.line + _PASSAGES * audit.repeats_passages,
             f"Verdict: {found.verdict}. {step}",
             *[_without_objection(audit.recitation)] * audit.lacks_only_membership,
+            *_on_passages(audit, settings),
             *_on_identifiers(audit.recitation, settings),
         ]
     elif audit.num_missing:
@@ -196,6 +202,13 @@ def _without_objection(found: Recitation) -> str:
     if found.num_tested:
         return f"The adapter has passed the identifier test, which needs no test records. {_ONLY_MEMBERSHIP}"
     return f"The identifier test has no objection, since it found nothing to ask for. {_ONLY_MEMBERSHIP}"
+
+
+def _on_passages(audit: Audit, settings: WorkerConfig) -> Iterator[str]:
+    if audit.repeats_passages:
+        yield f'Read the passages under "verbatim" in {settings.state_dir / EXPOSED_FILE}'
+        if audit.recitation and audit.recitation.has_originals:
+            yield _INVENTED
 
 
 def _on_identifiers(found: Recitation, settings: WorkerConfig) -> Iterator[str]:

@@ -202,7 +202,7 @@ async def export(
     if form.worker is not None and spec.is_language_model:
         published = replace(published, origin=_with_prompt_format(published.origin, form.worker))
     made = _write_folder(folder, published, form, base, hub.push_to or folder.name)
-    if from_ is not None and spec.writes_text:
+    if spec.writes_text:
         made = _with_identifier_tests(made, from_, published.adapter.rank)
     if format == "table":
         print("\n".join(lines_of(made)))
@@ -331,14 +331,15 @@ def _from_folder(folder: Path, rank: int) -> LoadedAdapter:
     return LoadedAdapter(adapter, scaling, replace(origin, rank=adapter.rank))
 
 
-def _with_identifier_tests(made: ExportResult, source: Path, rank: int) -> ExportResult:
+def _with_identifier_tests(made: ExportResult, source: Path | None, rank: int) -> ExportResult:
     """Add what the site knows of an adapter in its state folder. That is only printed, and is in no exported file."""
-    state_dir = next(filter(has_had_worker, (source.absolute().parent, source.resolve().parent)), None)  # or a link
-    if state_dir is None:
-        return made
-    lines = identifier_test_lines(state_dir, digest_of_file(source / WEIGHTS_FILE))
-    if rank < read_origin(source).rank:
-        lines.append("warning: --rank changes the weights; test this export with `raflora audit --adapter`")
+    parents = (source.absolute().parent, source.resolve().parent) if source else ()  # either may be a link
+    if source and (state_dir := next(filter(has_had_worker, parents), None)):
+        lines = identifier_test_lines(state_dir, digest_of_file(source / WEIGHTS_FILE))
+        if rank < read_origin(source).rank:
+            lines.append("warning: --rank changes the weights; test this export with `raflora audit --adapter`")
+    else:
+        lines = ["note: only the sites know which identifiers it gives away; share it after their `raflora audit`"]
     warnings = (*made.use.warnings, *map(plain, lines))
     return replace(made, use=replace(made.use, warnings=warnings))
 

@@ -20,7 +20,7 @@ _NEXT_STEPS = {
     Verdict.LEAKS: "Somebody who has a record can tell whether it was trained on. If that must stay secret, test an "
     "earlier round (`raflora export --round`).",
     Verdict.REVIEW: "The model repeats text that may be personal. Read it at the site. If it is, replace or remove it, "
-    "and train in a new federation.",
+    "and train in a new federation. If it identifies nobody, it is no reason against sharing, but the verdict stays.",
     Verdict.INCOMPLETE: "Restore the data of the training, with any private folder of `raflora deidentify`, and run "
     "the test again. An adapter that was trained on a person who has since opted out cannot pass.",
     Verdict.TOO_SMALL: f"Ruling out membership inference takes {leakage.MIN_TEST_UNITS} or more in the test split, and "
@@ -28,6 +28,7 @@ _NEXT_STEPS = {
     Verdict.PASSED: "Keep this report with the export, and test again after any further training.",
 }
 _TOO_SMALL_SITE = "With so few records, membership inference cannot be ruled out. Assume that it is possible."
+_ROUGH = " With so small a test split, the share of the cases is only a rough estimate."
 _BUDGET = " A privacy budget (`raflora init --epsilon 8`) also bounds this, at a cost in quality."
 
 
@@ -132,7 +133,7 @@ def result_sentences(found: Findings, units: str) -> Iterator[str]:
         f"Membership inference: given a trained and an untrained record, an attack picks the trained one in "
         f"{100 * best:.0f} % of the cases, and guessing in 50 %. It compared {found.num_train} {units} of the training "
         f"split with {found.num_test} of the test split. The chance of a false alarm is at most "
-        f"{100 * leakage.FALSE_ALARMS:g} %."
+        f"{100 * leakage.FALSE_ALARMS:g} %." + _ROUGH * (found.num_test < leakage.MIN_TEST_UNITS)
     )
     if found.verbatim:
         train, test = found.verbatim

@@ -66,6 +66,7 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     Path("link").symlink_to("a/adapter")
     assert re.search(f"warning: short test .*: {LINE}", await run("export", "after-run", "--from", "link"))
     assert "one site's copy of the federation's global adapter" in Path("after-run/README.md").read_text()
+    assert "only the sites know which identifiers" in await run("export", "copy", "--from", "after-run")
     assert not any(b"gives away" in file.read_bytes() for file in Path("after-run").iterdir())
 
     report = await run("audit", "a", code=1)

@@ -20,10 +20,11 @@ def test_a_clean_identifier_test_hides_no_other_finding(tmp_path, verdict):
 
 
 def test_the_short_test_of_a_restarted_worker_does_not_replace_an_audit(tmp_path):
-    record_identifier_test(tmp_path, DIGEST, CLEAN, Verdict.LEAKS)
+    record_identifier_test(tmp_path, DIGEST, CLEAN, Verdict.LEAKS, " It repeats passages.")
     record_identifier_test(tmp_path, DIGEST, CLEAN)
     (line,) = identifier_test_lines(tmp_path, DIGEST)
     assert "leakage found" in line
+    assert "It repeats passages." in line
 
 
 @pytest.mark.parametrize("later", [Verdict.PASSED, Verdict.LEAKS])

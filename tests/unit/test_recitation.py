@@ -274,6 +274,7 @@ def test_only_what_cannot_be_copied_from_the_text_before_it_is_asked_for(questio
 def test_the_line_sounds_like_a_pass_only_after_a_whole_test(found, beginning):
     assert found.line.startswith(beginning)
     assert ("patterns alone" in found.line) != found.has_classifier
+    assert "patterns alone" not in replace(found, has_list=True).line
 
 
 @pytest.mark.parametrize(("confidence", "verdict"), [(0.0, Verdict.TOO_SMALL), (5.0, Verdict.LEAKS)])

@@ -41,9 +41,11 @@ class _Result:
 _RESULTS = TypeAdapter(list[_Result])
 
 
-def record_identifier_test(state_dir: Path, digest: str, found: Recitation, verdict: Verdict | None = None) -> None:
-    """Add a result to those of the weights with this SHA-256. `verdict` is that of an audit."""
-    new = _Result(datetime.now(UTC).date(), found.line, found.is_clean, bool(found.recited), verdict)
+def record_identifier_test(
+    state_dir: Path, digest: str, found: Recitation, verdict: Verdict | None = None, passages: str = ""
+) -> None:
+    """Add a result to those of the weights with this SHA-256. An audit also has a verdict, and any line on passages."""
+    new = _Result(datetime.now(UTC).date(), found.line + passages, found.is_clean, bool(found.recited), verdict)
     earlier = [one for one in _results_of(state_dir, digest) if one != new]
     write_durably(_path_for(state_dir, digest), _RESULTS.dump_json([*earlier, new]))
 

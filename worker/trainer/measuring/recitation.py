@@ -102,6 +102,7 @@ def measure_recitation(
         num_unsearched=found.num_unsearched,
         num_unasked=len(questions) - num_asked,
         has_classifier=bool(finder.classifiers),
+        has_list=bool(finder.search.listed.meanings),
         has_originals=bool(finder.replaced.meanings),
         lacks_originals=finder.lacks_originals,
     )
