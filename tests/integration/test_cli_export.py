@@ -121,7 +121,8 @@ def test_json_output_includes_the_vllm_command(
     assert "/v1/chat/completions" in capsys.readouterr().out, "the folder records the chat format"
     assert (told["rank"], told["written_rank"]) == (4, 8)
     assert told["serve"][0].startswith("vllm serve tiny-vit --enable-lora --max-lora-rank 8")
-    unknown, layers, request = (each for each in told["warnings"] if "records no scores" not in each)
+    unknown, layers, request, audits = (each for each in told["warnings"] if "records no scores" not in each)
+    assert "after their `raflora audit`" in audits
     assert "'tiny-vit' is neither a local folder nor a Hub ID (USER/NAME); pass --model" in unknown
     assert "the adapter targets query, value" in layers
     assert "with --worker WORKER.TOML" in request

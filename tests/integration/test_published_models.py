@@ -115,7 +115,7 @@ def test_layers_that_the_checkpoint_lacks_are_reported(options, tmp_path, capsys
     save_published(tmp_path / "shorter", "llama", num_hidden_layers=1)
     report = export(capsys, "one", "--model", "shorter", *options)
     assert len(report["layer_check"]["missing"]) == 7
-    assert "no layer named model.layers.1." in report["warnings"][-1]
+    assert any("no layer named model.layers.1." in line for line in report["warnings"])
     assert "--model" in export(capsys, "two", "--model", "elsewhere", *options)["layer_check"]["not_checked"]
 
 
