@@ -51,7 +51,7 @@ from raflora.worker.agent.positions import read_positions
 from raflora.worker.agent.privacy.ledger import unit_to_report
 from raflora.worker.agent.privacy.report import PrivacyReport, report_on
 from raflora.worker.agent.privacy.units import PrivacyUnit, unit_in
-from raflora.worker.agent.stored_texts import EXPOSED_FILE, RECITED_FILE
+from raflora.worker.agent.stored_texts import EXPOSED_FILE, RECITED_FILE, deleting_outdated_reports
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.agent.transport.downloads import SLICES, file_of
 from raflora.worker.config import WorkerConfig
@@ -142,19 +142,20 @@ async def audit(
     data = (asked or made_with or past.settings).data
     data = data if data.opt_out else with_opt_outs_of(data, past.settings.data)
     settings = past.settings.model_copy(update={"state_dir": folder, "data": data})
-    found = await _measure(settings, past, Order(what, given, options.detectors()))
-    if found.measured is None and found.recitation is None:
-        return _without_verdict(_DATA_CHANGED, format)
-    if given and found.recitation:
-        passages = _PASSAGES * found.repeats_passages
-        record_identifier_test(folder, given.digest, found.recitation, found.findings.verdict, passages)
-    is_site_model = adapter is not None and read_origin(adapter).is_site_model
-    notes = [
-        *_caveats(settings, past, found, is_site_model=is_site_model),
-        *(() if is_site_model else _untrained_records(settings, past, given)),
-        f"Tested on {datetime.now(UTC).date()}: {what}, of federation {past.federation.load.federation}.",
-    ]
-    return _report_at_site(found, settings, notes, format)
+    with deleting_outdated_reports(folder, data):
+        found = await _measure(settings, past, Order(what, given, options.detectors()))
+        if found.measured is None and found.recitation is None:
+            return _without_verdict(_DATA_CHANGED, format)
+        if given and found.recitation:
+            passages = _PASSAGES * found.repeats_passages
+            record_identifier_test(folder, given.digest, found.recitation, found.findings.verdict, passages)
+        is_site_model = adapter is not None and read_origin(adapter).is_site_model
+        notes = [
+            *_caveats(settings, past, found, is_site_model=is_site_model),
+            *(() if is_site_model else _untrained_records(settings, past, given)),
+            f"Tested on {datetime.now(UTC).date()}: {what}, of federation {past.federation.load.federation}.",
+        ]
+        return _report_at_site(found, settings, notes, format)
 
 
 def _report_at_site(audit: Audit, settings: WorkerConfig, caveats: Sequence[str], format: Format) -> int:

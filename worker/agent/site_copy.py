@@ -43,6 +43,7 @@ from raflora.worker.agent.personalization.missed_rounds import note_missed_round
 from raflora.worker.agent.personalization.retention import check_retention
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.site_model import site_model
+from raflora.worker.agent.stored_texts import deleting_outdated_reports
 from raflora.worker.model_record import record_in
 from raflora.worker.trainer_protocol import CheckRetention, Evaluate, Load, Loaded
 
@@ -94,11 +95,13 @@ class SiteCopy:
             is_start = not is_last and (has_pass or await asyncio.to_thread(self._is_start, result, past))
             await asyncio.to_thread(record_best, context.config.state_dir, result if is_start else None)
             numbered = replace(given, round=result.round or 0)
-            self._identifiers = await check_global_adapter(context, numbered, folder, name, opt_outs)
+            with deleting_outdated_reports(context.config.state_dir, context.config.data):
+                self._identifiers = await check_global_adapter(context, numbered, folder, name, opt_outs)
             if self._loaded.is_chat_model:
                 await self._check(given, folder, result.round)
             if not (has_pass and will_personalize):  # the pass comes first, and its page has all adapters
-                await write_answer_page(context, given, name, opt_outs)
+                with deleting_outdated_reports(context.config.state_dir, context.config.data):
+                    await write_answer_page(context, given, name, opt_outs)
             if not is_start:
                 await asyncio.to_thread(shutil.rmtree, download, ignore_errors=True)
         except (RafloraError, OSError) as error:

@@ -2,14 +2,15 @@
 
 import json
 import shutil
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import structlog
 
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably
+from raflora.worker.agent.personalization.data_digest import opt_out_stamp
 from raflora.worker.config import DataConfig
 from raflora.worker.deidentification.private_folder import forget_opt_outs, private_folders_in, texts_in_folder
 from raflora.worker.readers.reading import file_of
@@ -22,16 +23,8 @@ EXPOSED_FILE = "exposed-records.json"  # quotes the passages that a leakage test
 RECITATION_FILE = "recitation.json"  # deleted as soon as it is read
 RECITED_FILE = "recited-identifiers.json"  # with the questions and the answers
 _PRIVATE_FOLDERS_FILE = "private-folders.json"  # those of `raflora deidentify` beside any data that this site has had
-_COPIES = (
-    PREPARED_FOLDER,
-    PENDING_FOLDER,
-    PAGE_FILE,
-    MEASUREMENTS_FILE,
-    EXPOSED_FILE,
-    RECITATION_FILE,
-    RECITED_FILE,
-    REPLAY_FILE,
-)
+_REPORTS = (PAGE_FILE, MEASUREMENTS_FILE, EXPOSED_FILE, RECITATION_FILE, RECITED_FILE)
+_COPIES = (PREPARED_FOLDER, PENDING_FOLDER, *_REPORTS, REPLAY_FILE)
 
 log = structlog.get_logger()
 
@@ -67,6 +60,28 @@ def delete_texts_before_opt_outs(state_dir: Path, data: DataConfig) -> None:
             log.info("files that may show a person who opted out were deleted", names=list(map(str, deleted)))
 
 
+@contextmanager
+def deleting_outdated_reports(state_dir: Path, data: DataConfig) -> Iterator[None]:
+    """Delete the reports after a block in which the list of opt-outs has changed. Raises ConfigError if one stays.
+
+    Such a report is newer than the list, so `delete_texts_before_opt_outs` would keep it.
+    """
+    stamp = opt_out_stamp(data)
+    try:
+        yield
+    finally:
+        if opt_out_stamp(data) != stamp and (deleted := delete_reports(state_dir)):
+            log.warning(
+                "the list of opt-outs changed while reports were written, so they were deleted",
+                names=[path.name for path in deleted],
+            )
+
+
+def delete_reports(state_dir: Path) -> list[Path]:
+    """Delete the reports that quote the site's texts, and return them. Raises ConfigError if one stays."""
+    return _deleted(_copies_in(state_dir, _REPORTS))
+
+
 def _private_folders(state_dir: Path, data: DataConfig | None) -> list[Path]:
     """Return the folders beside the data and beside earlier data, and note them for a caller without settings."""
     path = state_dir / _PRIVATE_FOLDERS_FILE
@@ -83,8 +98,8 @@ def _private_folders(state_dir: Path, data: DataConfig | None) -> list[Path]:
     return sorted(folders)
 
 
-def _copies_in(state_dir: Path) -> list[Path]:
-    return [path for name in _COPIES if (path := state_dir / name).exists()]
+def _copies_in(state_dir: Path, names: Iterable[str] = _COPIES) -> list[Path]:
+    return [path for name in names if (path := state_dir / name).exists()]
 
 
 def _written_at(path: Path) -> int:

@@ -41,7 +41,7 @@ from raflora.worker.agent.personalization.site_model import (
     load_as_trained,
     site_model,
 )
-from raflora.worker.agent.stored_texts import delete_texts_before_opt_outs
+from raflora.worker.agent.stored_texts import delete_texts_before_opt_outs, deleting_outdated_reports
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.trainer_protocol import End, Evaluate
@@ -115,7 +115,7 @@ async def request_personalization(
     if is_running:
         on_wait()
         return await _watched(_by_worker(state_dir), state_dir, on_progress)
-    with lock_state_dir(state_dir):
+    with lock_state_dir(state_dir), deleting_outdated_reports(state_dir, settings.data):
         await asyncio.to_thread(delete_texts_before_opt_outs, state_dir, settings.data)
         gain = await _watched(
             _in_this_process(
@@ -150,7 +150,7 @@ async def personalize_again(
         limit = current.max_personalization_seconds
         settings = settings.model_copy(update={"data": data, "max_personalization_seconds": limit})
     digests = await asyncio.to_thread(digests_of, settings.data)
-    with lock_state_dir(state_dir):
+    with lock_state_dir(state_dir), deleting_outdated_reports(state_dir, settings.data):
         await asyncio.to_thread(delete_texts_before_opt_outs, state_dir, settings.data)
         model = site_model(state_dir)
         if model and set(await asyncio.to_thread(changes_since, model, settings.data)) - {OPT_OUTS, GLOBAL_ADAPTER}:
