@@ -147,6 +147,19 @@ def test_the_sites_are_not_warned_of_an_adapter_with_too_few_test_records_to_jud
     assert not result_warning(state, "causal-lm")
 
 
+@pytest.mark.parametrize(("loss", "is_warned"), [(1 - 1e-12, False), (0.5, True)])  # better only by rounding
+def test_the_sites_are_not_warned_of_a_warm_start_that_is_as_good_as_it_was(loss, is_warned):
+    stopping = StoppingRules("eval_loss", False)
+    state = started(num_rounds=1, evaluate_every=1, stopping=stopping, scores_answers=True, is_warm=True)
+    client = state.clients["ada"]
+    state = state.with_client(replace(client, profile=replace(client.profile, scores_answers=True)))
+    state = answered(state, Evaluation(100, {"eval_loss": 1.0}))
+    state = answered(after(*one_round(), start=state), Evaluation(100, {"eval_loss": loss}))
+    state = scored(state, ada=totals(TEXTS, TEXTS[:1] * len(TEXTS)))
+    assert summary(state).next_step.needs_attention == is_warned
+    assert bool(result_warning(state, "causal-lm")) == is_warned
+
+
 def test_a_good_mean_does_not_hide_a_site_at_its_baseline():
     found = quality(scored(ada=totals(LABELS, LABELS), bob=totals(LABELS, ["no"] * 40)))
     assert "The model does not beat always giving the same answer at bob." in found.details[2]
