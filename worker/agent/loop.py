@@ -81,7 +81,6 @@ from raflora.worker.agent.messages import (
     printable,
 )
 from raflora.worker.agent.momentum_store import delete_momentum_files
-from raflora.worker.agent.personalization.data_digest import opt_out_stamp
 from raflora.worker.agent.personalization.result_table import result_table
 from raflora.worker.agent.personalization.scheduler import PersonalizationScheduler
 from raflora.worker.agent.privacy.counts import NoisedCounts, has_noised_counts, noised_counts
@@ -94,7 +93,7 @@ from raflora.worker.agent.profiling.measurement import ResolvedConfig, apply_pro
 from raflora.worker.agent.result_cache import compute_data_stamp, keep_checkpoints
 from raflora.worker.agent.secure_aggregation.report_participant import check_is_in_no_group
 from raflora.worker.agent.site_copy import SiteCopy
-from raflora.worker.agent.stored_texts import delete_texts_before_opt_outs
+from raflora.worker.agent.stored_texts import delete_texts_before_opt_outs, opt_out_stamp
 from raflora.worker.agent.supervision.custom_script import ScriptLeft, check_script
 from raflora.worker.agent.supervision.process import TaskFailed, UploadTimedOut
 from raflora.worker.agent.tasks.checks import NOTHING_TO_EVALUATE

@@ -10,9 +10,10 @@ import structlog
 
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably
-from raflora.worker.agent.personalization.data_digest import opt_out_stamp
+from raflora.common.system.file_stamp import FileStamp, file_stamp_of
 from raflora.worker.config import DataConfig
 from raflora.worker.deidentification.private_folder import forget_opt_outs, private_folders_in, texts_in_folder
+from raflora.worker.readers.names import split_sheet
 from raflora.worker.readers.reading import file_of
 from raflora.worker.split_rule import PENDING_FOLDER, PREPARED_FOLDER
 from raflora.worker.trainer_protocol import REPLAY_FILE
@@ -27,6 +28,11 @@ _REPORTS = (PAGE_FILE, MEASUREMENTS_FILE, EXPOSED_FILE, RECITATION_FILE, RECITED
 _COPIES = (PREPARED_FOLDER, PENDING_FOLDER, *_REPORTS, REPLAY_FILE)
 
 log = structlog.get_logger()
+
+
+def opt_out_stamp(data: DataConfig) -> FileStamp:
+    """Return a stamp that changes with the list of opt-outs."""
+    return file_stamp_of(data.opt_out and split_sheet(data.opt_out.expanduser())[0])
 
 
 def delete_texts(state_dir: Path, data: DataConfig | None = None) -> list[Path]:

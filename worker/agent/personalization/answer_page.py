@@ -11,8 +11,7 @@ from raflora.common.errors import RafloraError
 from raflora.common.system.file_stamp import FileStamp
 from raflora.common.tasks import task_spec
 from raflora.worker.agent.context import WorkerContext
-from raflora.worker.agent.personalization.data_digest import opt_out_stamp
-from raflora.worker.agent.stored_texts import PAGE_FILE
+from raflora.worker.agent.stored_texts import PAGE_FILE, opt_out_stamp
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer_protocol import Compare, Evaluate, Loaded

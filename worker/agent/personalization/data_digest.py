@@ -8,9 +8,7 @@ from pathlib import Path
 
 from raflora.common.settings_paths import is_present
 from raflora.common.system.durable import write_durably
-from raflora.common.system.file_stamp import FileStamp, file_stamp_of
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.names import split_sheet
 from raflora.worker.readers.source_digest import DIGEST_LENGTH, content_digest, files_stamp
 
 _FILE = "trained-on"  # in the work folder: the digest of the data on which its adapters were trained
@@ -64,11 +62,6 @@ def changed_settings(earlier: DataConfig, later: DataConfig) -> list[str]:
     if earlier.train != later.train and not is_moved and not is_present(later.train):  # another Hub dataset
         keys.append("train")
     return [f"data.{key}" for key in keys]
-
-
-def opt_out_stamp(data: DataConfig) -> FileStamp:
-    """Return a stamp that changes with the list of opt-outs."""
-    return file_stamp_of(data.opt_out and split_sheet(data.opt_out.expanduser())[0])
 
 
 def has_other_opt_outs(earlier: str, later: str) -> bool:

@@ -21,14 +21,14 @@ from raflora.worker.agent.messages import FinalAdapter, PollResult
 from raflora.worker.agent.notices import send_gain
 from raflora.worker.agent.personalization import history
 from raflora.worker.agent.personalization.context import PersonalizationContext
-from raflora.worker.agent.personalization.data_digest import DataDigests, digests_of, opt_out_stamp
+from raflora.worker.agent.personalization.data_digest import DataDigests, digests_of
 from raflora.worker.agent.personalization.export import HOME
 from raflora.worker.agent.personalization.gain import BASE, Gain, retention_warning, table_lines
 from raflora.worker.agent.personalization.messages import ASK_LATER, CUSTOM_SCRIPT_HINT, with_state_dir
 from raflora.worker.agent.personalization.pipeline import personalize_adapter
 from raflora.worker.agent.personalization.selection import FEW_RECORDS, MIN_CLEAR_VALUES
 from raflora.worker.agent.privacy.disclosure import reported_metrics
-from raflora.worker.agent.stored_texts import delete_reports
+from raflora.worker.agent.stored_texts import delete_reports, opt_out_stamp
 from raflora.worker.agent.supervision.custom_script import JoinedScript
 from raflora.worker.trainer_protocol import Evaluate, Loaded
 
