@@ -198,12 +198,10 @@ async def export(
         base = replace(base, model=named_base(from_, published.origin))
     elif base.model is None and base.revision is None and (near := from_ or connection.identity or identity_folder()):
         base = replace(base, model=local_base(near, published.origin) or None)
-    spec = task_spec(published.origin.task)
-    if form.worker is not None and spec.is_language_model:
+    if form.worker is not None and task_spec(published.origin.task).is_language_model:
         published = replace(published, origin=_with_prompt_format(published.origin, form.worker))
-    made = _write_folder(folder, published, form, base, hub.push_to or folder.name)
-    if spec.writes_text:
-        made = _with_identifier_tests(made, from_, published.adapter.rank)
+    audits = _audit_lines(published.origin.task, from_, published.adapter.rank)  # the export may replace its source
+    made = _with_warnings(_write_folder(folder, published, form, base, hub.push_to or folder.name), audits)
     if format == "table":
         print("\n".join(lines_of(made)))
     elif hub.push_to is not None:  # the JSON report comes only after the upload
@@ -224,6 +222,7 @@ async def describe_export(folder: Path, connection: Connection, *, best: bool) -
     today = datetime.now(UTC).date()
     details = ExportDetails(origin.rank, origin.rank, header.scaling, "", place, "float32", software_version(), today)
     made = ExportResult(folder, (), origin, details, _usage(folder, origin, details, form, BaseModelOptions()))
+    made = _with_warnings(made, _audit_lines(origin.task))
     return {**as_json(made), "size_bytes": header.float32_bytes or header.size_bytes}
 
 
@@ -331,17 +330,22 @@ def _from_folder(folder: Path, rank: int) -> LoadedAdapter:
     return LoadedAdapter(adapter, scaling, replace(origin, rank=adapter.rank))
 
 
-def _with_identifier_tests(made: ExportResult, source: Path | None, rank: int) -> ExportResult:
-    """Add what the site knows of an adapter in its state folder. That is only printed, and is in no exported file."""
+def _audit_lines(task: str, source: Path | None = None, rank: int = 0) -> list[str]:
+    """Say what the site knows of an adapter in its state folder. That is only printed, and is in no exported file."""
+    if not task_spec(task).writes_text:
+        return []
     parents = (source.absolute().parent, source.resolve().parent) if source else ()  # either may be a link
-    if source and (state_dir := next(filter(has_had_worker, parents), None)):
-        lines = identifier_test_lines(state_dir, digest_of_file(source / WEIGHTS_FILE))
-        if rank < read_origin(source).rank:
-            lines.append("warning: --rank changes the weights; test this export with `raflora audit --adapter`")
-    else:
-        lines = ["note: only the sites know which identifiers it gives away; share it after their `raflora audit`"]
-    warnings = (*made.use.warnings, *map(plain, lines))
-    return replace(made, use=replace(made.use, warnings=warnings))
+    state_dir = next(filter(has_had_worker, parents), None)
+    if source is None or state_dir is None:
+        return ["note: only the sites know which identifiers it gives away; share it after their `raflora audit`"]
+    lines = identifier_test_lines(state_dir, digest_of_file(source / WEIGHTS_FILE))
+    if rank < read_origin(source).rank:
+        lines.append("warning: --rank changes the weights; test this export with `raflora audit --adapter`")
+    return lines
+
+
+def _with_warnings(made: ExportResult, lines: list[str]) -> ExportResult:
+    return replace(made, use=replace(made.use, warnings=(*made.use.warnings, *map(plain, lines))))
 
 
 def _truncate(adapter: Adapter, rank: int) -> Adapter:

@@ -86,7 +86,9 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     assert re.search("note: audit at this site, .*: too few test records to tell.", exported)
     assert re.search(f"warning: a test with other options .*: identifiers given away. {LINE}", exported)
     assert "--rank changes" not in exported
-    assert "--rank changes the weights" in await run("export", "a/smaller", "--from", "a", "--rank=4")
+    await run("export", "a/smaller", "--from", "a")
+    in_place = await run("export", "a/smaller", "--from", "a/smaller", "--rank=4", "--overwrite")
+    assert ("--rank changes the weights" in in_place, LINE in in_place) == (True, True)
     assert "no identifier test of this adapter" in await run("export", "untested", "--from", "a/smaller")
 
     write("train.jsonl", [one | {"response": "removed"} for one in NUMBERS] + FACTS)

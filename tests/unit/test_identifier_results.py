@@ -1,5 +1,7 @@
 """An export is free of warnings only if the weights were audited, and no test has found anything."""
 
+from dataclasses import replace
+
 import pytest
 
 from raflora.common.reports.leakage import Verdict
@@ -9,6 +11,8 @@ from raflora.worker.recitation import Recitation, Recited, Standing
 DIGEST = "0" * 64
 CLEAN = Recitation(num_tested=3)
 RECITING = Recitation((Recited("4821", "number", Standing.PRESENT, "", "number of Adler", "4821"),), num_tested=3)
+RECITING_TWO = replace(RECITING, recited=RECITING.recited * 2)
+UNSURE = replace(RECITING, recited=(replace(RECITING.recited[0], standing=Standing.UNSURE),))
 
 
 @pytest.mark.parametrize("verdict", [None, *Verdict])
@@ -35,6 +39,30 @@ def test_an_audit_that_searches_for_less_hides_no_recited_value(tmp_path, later)
     assert later in latest
     assert earlier.startswith("warning: ")
     assert "gives away 1 of the 3" in earlier
+
+
+@pytest.mark.parametrize(
+    ("earlier", "expected"),
+    [
+        ([(RECITING, Verdict.RECITES), (UNSURE, Verdict.REVIEW)], "gives away 1 of the 3"),
+        ([(RECITING_TWO, Verdict.RECITES), (RECITING, Verdict.RECITES)], "gives away 2 of the 3"),
+        ([(CLEAN, Verdict.LEAKS), (CLEAN, Verdict.REVIEW)], ": leakage found"),
+        ([(UNSURE, None), (CLEAN, Verdict.LEAKS)], "may be a person's name"),
+        ([(Recitation(real_in_prompts=("Marta",)), Verdict.PASSED), (CLEAN, Verdict.PASSED)], "prompts hold 1"),
+    ],
+)
+def test_a_smaller_finding_hides_no_larger_one_and_none_of_another_kind(tmp_path, earlier, expected):
+    for found, verdict in (*earlier, (CLEAN, Verdict.PASSED)):
+        record_identifier_test(tmp_path, DIGEST, found, verdict)
+        warnings = [line for line in identifier_test_lines(tmp_path, DIGEST) if line.startswith("warning: ")]
+        assert sum(expected in line for line in warnings) == 1
+
+
+def test_an_audit_that_finds_as_much_as_the_short_test_is_shown_alone(tmp_path):
+    record_identifier_test(tmp_path, DIGEST, RECITING)
+    record_identifier_test(tmp_path, DIGEST, RECITING, Verdict.RECITES)
+    (line,) = identifier_test_lines(tmp_path, DIGEST)
+    assert line.startswith("warning: audit at this site")
 
 
 def test_identifiers_in_prompts_are_a_warning_and_no_identifier_is_stored(tmp_path):

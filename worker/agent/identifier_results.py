@@ -4,6 +4,7 @@ A result holds only counts and a verdict, so it outlasts `raflora delete-texts` 
 A later test may search for less, so it replaces no earlier one.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from pathlib import Path
@@ -17,6 +18,7 @@ from raflora.worker.recitation import Recitation
 _FOLDER = "identifier-tests"
 _AUDIT_FIRST = "Run `raflora audit` at each site before you share it."
 _OTHER_SITES = "Each other site must test its own records."
+_ALARMS = (Verdict.REVIEW, Verdict.LEAKS, Verdict.RECITES)  # ending with the worst
 
 
 @dataclass(frozen=True)
@@ -24,12 +26,16 @@ class _Result:
     day: date
     line: str
     is_clean: bool  # of the identifier test
-    recites: bool
+    num_given_away: int
+    num_unsure: int
+    num_real_in_prompts: int
     verdict: Verdict | None  # of all tests of an audit; None: the short test at the end of a run
 
     @property
-    def has_finding(self) -> bool:
-        return self.recites or self.verdict in (Verdict.LEAKS, Verdict.REVIEW)
+    def amounts(self) -> tuple[int, ...]:
+        """How much the test has found of each kind."""
+        alarm = _ALARMS.index(self.verdict) + 1 if self.verdict in _ALARMS else 0
+        return (self.num_given_away, alarm, self.num_unsure, self.num_real_in_prompts)
 
     @property
     def text(self) -> str:
@@ -45,7 +51,8 @@ def record_identifier_test(
     state_dir: Path, digest: str, found: Recitation, verdict: Verdict | None = None, passages: str = ""
 ) -> None:
     """Add a result to those of the weights with this SHA-256. An audit also has a verdict, and any line on passages."""
-    new = _Result(datetime.now(UTC).date(), found.line + passages, found.is_clean, bool(found.recited), verdict)
+    counts = (found.num_given_away, found.num_unsure, len(found.real_in_prompts))
+    new = _Result(datetime.now(UTC).date(), found.line + passages, found.is_clean, *counts, verdict)
     earlier = [one for one in _results_of(state_dir, digest) if one != new]
     write_durably(_path_for(state_dir, digest), _RESULTS.dump_json([*earlier, new]))
 
@@ -58,12 +65,20 @@ def identifier_test_lines(state_dir: Path, digest: str) -> list[str]:
     audits = [one for one in results if one.verdict]
     latest = (audits or results)[-1]
     level = "note" if latest.is_clean and latest.verdict in (Verdict.PASSED, Verdict.TOO_SMALL) else "warning"
-    lines = [f"{level}: {latest.text} {_OTHER_SITES if audits else _AUDIT_FIRST}"]
-    findings = [one for one in results if one.has_finding]
-    worst = [one for one in findings if one.recites] or findings
-    if worst and latest not in worst:
-        lines.append(f"warning: a test with other options or data found more; {worst[-1].text}")
-    return lines
+    return [
+        f"{level}: {latest.text} {_OTHER_SITES if audits else _AUDIT_FIRST}",
+        *(f"warning: a test with other options or data found more; {one.text}" for one in _beyond(latest, results)),
+    ]
+
+
+def _beyond(latest: _Result, results: Sequence[_Result]) -> list[_Result]:
+    """Return for each kind of finding the test that has found the most, unless one that is shown has as much."""
+    shown = [latest]
+    for kind in range(len(latest.amounts)):
+        most = max(results, key=lambda one: (one.amounts[kind], one.amounts))
+        if all(one.amounts[kind] < most.amounts[kind] for one in shown):
+            shown.append(most)
+    return shown[1:]
 
 
 def _results_of(state_dir: Path, digest: str) -> list[_Result]:
