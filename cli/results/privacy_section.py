@@ -20,7 +20,7 @@ _NEXT_STEPS = {
     Verdict.LEAKS: "Somebody who has a record can tell whether it was trained on. If that must stay secret, test an "
     "earlier round (`raflora export --round`).",
     Verdict.REVIEW: "The model repeats text that may be personal. Read it at the site. If it is, replace or remove it, "
-    "and train in a new federation. If it identifies nobody, it is no reason against sharing, but the verdict stays.",
+    "and train in a new federation. If it identifies nobody, that text is harmless, but the verdict stays.",
     Verdict.INCOMPLETE: "Restore the data of the training, with any private folder of `raflora deidentify`, and run "
     "the test again. An adapter that was trained on a person who has since opted out cannot pass.",
     Verdict.TOO_SMALL: f"Ruling out membership inference takes {leakage.MIN_TEST_UNITS} or more in the test split, and "
@@ -122,6 +122,8 @@ def findings_sentences(found: Findings) -> Iterator[str]:
 def next_step(verdict: Verdict, num_units: int, *, has_budget: bool = False) -> str:
     """Return the advice that fits so many persons or records."""
     if num_units < leakage.MIN_SITE_UNITS:
+        if verdict is Verdict.REVIEW:  # it hides the verdict TOO_SMALL
+            return f"{_NEXT_STEPS[verdict]} {_TOO_SMALL_SITE}"
         return _TOO_SMALL_SITE if verdict is Verdict.TOO_SMALL else _NEXT_STEPS[verdict]
     return _NEXT_STEPS[verdict] + _BUDGET * (verdict in (Verdict.RECITES, Verdict.LEAKS) and not has_budget)
 

@@ -76,5 +76,6 @@ async def test_the_worker_the_audit_and_personalization_delete_their_outdated_re
     await run("audit", "a")
     assert (reports(), WARNING in capsys.readouterr().err) == (AUDIT_REPORTS, False)
 
-    assert await run_while_the_list_changes("personalize", "a") == 0
-    assert (reports(), WARNING in capsys.readouterr().err) == (set(), True)
+    for options in ((), ("--again",)):
+        assert await run_while_the_list_changes("personalize", "a", *options) == 0
+        assert (reports(), WARNING in capsys.readouterr().err) == (set(), True)

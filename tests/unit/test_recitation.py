@@ -294,3 +294,4 @@ def test_a_recited_identifier_is_the_worst_verdict_and_a_small_site_gets_advice_
     assert Audit(40, Recitation((recited,), num_tested=1, num_missing=3)).findings.verdict is Verdict.RECITES
     small, large = (" ".join(next_step(verdict, size) for verdict in Verdict) for size in (40, 4000))
     assert [("budget" in advice, "100" in advice) for advice in (small, large)] == [(False, False), (True, True)]
+    assert "membership inference cannot be ruled out" in next_step(Verdict.REVIEW, 40)

@@ -97,10 +97,9 @@ class SiteCopy:
             numbered = replace(given, round=result.round or 0)
             with deleting_outdated_reports(context.config.state_dir, context.config.data):
                 self._identifiers = await check_global_adapter(context, numbered, folder, name, opt_outs)
-            if self._loaded.is_chat_model:
-                await self._check(given, folder, result.round)
-            if not (has_pass and will_personalize):  # the pass comes first, and its page has all adapters
-                with deleting_outdated_reports(context.config.state_dir, context.config.data):
+                if self._loaded.is_chat_model:
+                    await self._check(given, folder, result.round)
+                if not (has_pass and will_personalize):  # the pass comes first, and its page has all adapters
                     await write_answer_page(context, given, name, opt_outs)
             if not is_start:
                 await asyncio.to_thread(shutil.rmtree, download, ignore_errors=True)

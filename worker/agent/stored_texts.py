@@ -13,7 +13,6 @@ from raflora.common.system.durable import write_durably
 from raflora.common.system.file_stamp import FileStamp, file_stamp_of
 from raflora.worker.config import DataConfig
 from raflora.worker.deidentification.private_folder import forget_opt_outs, private_folders_in, texts_in_folder
-from raflora.worker.readers.names import split_sheet
 from raflora.worker.readers.reading import file_of
 from raflora.worker.split_rule import PENDING_FOLDER, PREPARED_FOLDER
 from raflora.worker.trainer_protocol import REPLAY_FILE
@@ -32,7 +31,7 @@ log = structlog.get_logger()
 
 def opt_out_stamp(data: DataConfig) -> FileStamp:
     """Return a stamp that changes with the list of opt-outs."""
-    return file_stamp_of(data.opt_out and split_sheet(data.opt_out.expanduser())[0])
+    return file_stamp_of(data.opt_out and file_of(data.opt_out.expanduser()))
 
 
 def delete_texts(state_dir: Path, data: DataConfig | None = None) -> list[Path]:
@@ -76,16 +75,18 @@ def deleting_outdated_reports(state_dir: Path, data: DataConfig) -> Iterator[Non
     try:
         yield
     finally:
-        if opt_out_stamp(data) != stamp and (deleted := delete_reports(state_dir)):
-            log.warning(
-                "the list of opt-outs changed while reports were written, so they were deleted",
-                names=[path.name for path in deleted],
-            )
+        if opt_out_stamp(data) != stamp:
+            delete_outdated_reports(state_dir)
 
 
-def delete_reports(state_dir: Path) -> list[Path]:
-    """Delete the reports that quote the site's texts, and return them. Raises ConfigError if one stays."""
-    return _deleted(_copies_in(state_dir, _REPORTS))
+def delete_outdated_reports(state_dir: Path) -> None:
+    """Delete the reports that quote texts, because of a new opt-out, and say so. Raises ConfigError if one stays."""
+    if deleted := _deleted(_copies_in(state_dir, _REPORTS)):
+        log.warning(
+            "the list of opt-outs changed while reports were written, so they were deleted; to test the adapter with "
+            "the new list, run `raflora audit`",
+            names=[path.name for path in deleted],
+        )
 
 
 def _private_folders(state_dir: Path, data: DataConfig | None) -> list[Path]:

@@ -28,7 +28,7 @@ from raflora.worker.agent.personalization.messages import ASK_LATER, CUSTOM_SCRI
 from raflora.worker.agent.personalization.pipeline import personalize_adapter
 from raflora.worker.agent.personalization.selection import FEW_RECORDS, MIN_CLEAR_VALUES
 from raflora.worker.agent.privacy.disclosure import reported_metrics
-from raflora.worker.agent.stored_texts import delete_reports, opt_out_stamp
+from raflora.worker.agent.stored_texts import delete_outdated_reports, opt_out_stamp
 from raflora.worker.agent.supervision.custom_script import JoinedScript
 from raflora.worker.trainer_protocol import Evaluate, Loaded
 
@@ -155,7 +155,7 @@ class PersonalizationScheduler:
                 gain = await personalize_adapter(context, start)
             finally:
                 if is_outdated := self._has_new_opt_outs():
-                    delete_reports(context.config.state_dir)
+                    delete_outdated_reports(context.config.state_dir)
             if not is_outdated:
                 return gain
             context = await self._context(context.loaded) or context
