@@ -132,8 +132,9 @@ async def test_a_restored_coordinator_gets_no_second_sum_of_the_same_updates(tmp
     after = await finished(config, tmp_path)
     assert [(r.number, r.attempts) for r in after.history] == [(1, 2)]
     assert after.history[0].adapter_digest != before.history[0].adapter_digest, "the summed updates were retrained"
-    refusals = (tmp_path / "ada" / "state" / "refusals.jsonl").read_text()
-    assert "this site has already taken part in this sum" in refusals
+    # Any two refusals put the quorum out of reach, and the other sites' tasks are then revoked.
+    refusals = [file.read_text() for file in tmp_path.glob("*/state/refusals.jsonl")]
+    assert sum("this site has already taken part in this sum" in text for text in refusals) >= 2
 
 
 @pytest.mark.parametrize(("earlier_sum", "keeps_digests"), [("manifest", True), ("head-statistics/manifest", False)])
