@@ -12,6 +12,8 @@ from safetensors.numpy import load_file
 
 from raflora.cli.main import main
 from raflora.cli.results import download
+from raflora.cli.results.export import describe_export
+from raflora.cli.support.connection import Connection
 from raflora.common.errors import NothingPublished, WrongRank
 from raflora.common.lora.codec import WireDtype, digest_of, encode
 from raflora.v1 import status_pb2
@@ -98,6 +100,14 @@ def test_json_output_describes_the_export(canned: Canned, tmp_path: Path, capsys
     assert told["weights_digest"] == sha256((folder / WEIGHTS_FILE).read_bytes()).hexdigest()
     assert told["load"][0] == "from peft import PeftModel"
     assert (told["serve"], told["uploaded_to"]) == ([], None)
+
+
+@pytest.mark.parametrize(("task", "writes_text"), [("causal-lm", True), ("image-classification", False)])
+async def test_the_dashboards_export_points_to_the_sites_audits(canned, tmp_path, task, writes_text):
+    canned.header.task = task
+    with serving(canned) as address:
+        report = await describe_export(tmp_path / "adapter", Connection(coordinator=address), best=False)
+    assert ("after their `raflora audit`" in str(report["warnings"])) == writes_text
 
 
 def test_json_output_includes_the_vllm_command(

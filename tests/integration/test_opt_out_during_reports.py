@@ -25,10 +25,11 @@ FEDERATION = (
     *("rounds.num_rounds=1", "rounds.min_clients=1", "rounds.quorum=1", "training.local_steps=2"),
     *("training.replay=false", "evaluation.scored_answers=0"),
 )
-SITE = ("home=off", "compared_prompts=1", "data.group_column=patient_id", "data.opt_out=opt-outs.txt")
+SITE = ("compared_prompts=1", "data.group_column=patient_id", "data.opt_out=opt-outs.txt")
 LISTED = Path("opt-outs.txt")
 PAGE = "comparison.html"
 AUDIT_REPORTS = {"recited-identifiers.json", "exposed-records.json"}
+COMPARING = "generating answers to compare"
 WARNING = "the list of opt-outs changed while reports were written"
 
 
@@ -37,7 +38,7 @@ def reports():
 
 
 def opt_out_before_the_page(_logger, _level, entry):
-    if entry["event"] == "generating answers to compare":
+    if entry["event"] == COMPARING:
         LISTED.write_text("3\n")
     return entry
 
@@ -54,8 +55,8 @@ async def run_while_the_list_changes(*arguments):
     return command.result()
 
 
-async def test_the_worker_the_audit_and_personalization_delete_their_outdated_reports(tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
+async def run_federation(capsys, settings, on_log):
+    """Run a federation of one site in the current folder, and return the log as text."""
     save_published(Path("base"), "llama")
     records = [{"prompt": f"number of {n}", "response": str(4821 + n), "patient_id": n} for n in range(30)]
     Path("train.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
@@ -65,11 +66,17 @@ async def test_the_worker_the_audit_and_personalization_delete_their_outdated_re
         capsys.readouterr()
         await run("site", "add", "a", "--folder", "fed")
         token = capsys.readouterr().out.splitlines()[0]
-        file = await ensure_settings(JoinOptions(token, Path("train.jsonl"), "base", rank=4, yes=True), SITE)
+        file = await ensure_settings(JoinOptions(token, Path("train.jsonl"), "base", rank=4, yes=True), settings)
         set_up_logs("text", "info")
-        with capture_logs(processors=[opt_out_before_the_page]) as logs:
+        with capture_logs(processors=[on_log]) as logs:
             await work(settings_of(WorkerConfig, file))
-    assert (reports(), WARNING in str(logs)) == (set(), True)
+    return str(logs)
+
+
+async def test_the_worker_the_audit_and_personalization_delete_their_outdated_reports(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    logs = await run_federation(capsys, (*SITE, "home=off"), opt_out_before_the_page)
+    assert (reports(), WARNING in logs) == (set(), True)
 
     await run_while_the_list_changes("audit", "a")
     assert (reports(), WARNING in capsys.readouterr().err) == (set(), True)
@@ -79,3 +86,16 @@ async def test_the_worker_the_audit_and_personalization_delete_their_outdated_re
     for options in ((), ("--again",)):
         assert await run_while_the_list_changes("personalize", "a", *options) == 0
         assert (reports(), WARNING in capsys.readouterr().err) == (set(), True)
+
+
+async def test_a_worker_that_personalizes_deletes_every_outdated_report_and_starts_again(tmp_path, monkeypatch, capsys):
+    def opt_out_once(_logger, _level, entry):
+        if entry["event"] == COMPARING and not LISTED.read_text():
+            LISTED.write_text("3\n")
+            for name in AUDIT_REPORTS:
+                Path("a", name).write_text("[]")
+        return entry
+
+    monkeypatch.chdir(tmp_path)
+    logs = await run_federation(capsys, SITE, opt_out_once)
+    assert (reports(), logs.count(WARNING), logs.count(COMPARING)) == ({PAGE}, 1, 2)
