@@ -133,7 +133,8 @@ async def test_a_restored_coordinator_gets_no_second_sum_of_the_same_updates(tmp
     assert [(r.number, r.attempts) for r in after.history] == [(1, 2)]
     assert after.history[0].adapter_digest != before.history[0].adapter_digest, "the summed updates were retrained"
     # Any two refusals put the quorum out of reach, and the other sites' tasks are then revoked.
-    refusals = [file.read_text() for file in tmp_path.glob("*/state/refusals.jsonl")]
+    files = [tmp_path / name / "state" / "refusals.jsonl" for name in RANKS]
+    refusals = [file.read_text() for file in files if file.exists()]
     assert sum("this site has already taken part in this sum" in text for text in refusals) >= 2
 
 
