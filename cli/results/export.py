@@ -14,7 +14,6 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from hashlib import sha256
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -94,7 +93,6 @@ if TYPE_CHECKING:
 
 _LLAMA_CPP = "llama.cpp"
 Dtype = Literal["auto", "float32", "bfloat16", "float16"]
-_READ_BYTES = 1 << 20
 _WEIGHTS = ("model.safetensors", "model.safetensors.index.json", WEIGHTS_FILE)  # the first one found is hashed
 # Files from an earlier export that must be deleted: transformers would load a leftover adapter next to a model, and
 # would prefer a leftover single weights file to new shards.
@@ -459,7 +457,7 @@ def _write(
         rank=adapter.rank,
         written_rank=written_rank,
         scaling=published.scaling,
-        weights_digest=_digest_of_file(next(staging / name for name in _WEIGHTS if (staging / name).is_file())),
+        weights_digest=digest_of_file(next(staging / name for name in _WEIGHTS if (staging / name).is_file())),
         place=place,
         dtype=dtype,
         exported_with=software_version(),
@@ -536,14 +534,6 @@ def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOpt
     server = replace(server, has_chat_template=bool(origin.chat_template))
     warnings = (*unknown, *warnings_for(origin), *unknown_request(origin))
     return Usage(load, tuple(serve_lines(folder.name, str(folder), server)), warnings)
-
-
-def _digest_of_file(path: Path) -> str:
-    found = sha256()
-    with path.open("rb") as file:
-        while block := file.read(_READ_BYTES):
-            found.update(block)
-    return found.hexdigest()
 
 
 def _with_prompt_format(origin: Origin, worker: Path) -> Origin:

@@ -31,7 +31,7 @@ log = structlog.get_logger()
 
 def opt_out_stamp(data: DataConfig) -> FileStamp:
     """Return a stamp that changes with the list of opt-outs."""
-    return file_stamp_of(data.opt_out and file_of(data.opt_out.expanduser()))
+    return file_stamp_of(_opt_out_file(data))
 
 
 def delete_texts(state_dir: Path, data: DataConfig | None = None) -> list[Path]:
@@ -50,7 +50,7 @@ def delete_texts_before_opt_outs(state_dir: Path, data: DataConfig) -> None:
     Raises ConfigError if one stays.
     """
     folders = _private_folders(state_dir, data)
-    listed = file_of(data.opt_out.expanduser()) if data.opt_out else None
+    listed = _opt_out_file(data)
     if listed is None or not listed.exists():  # loading the data reports a missing list
         return
     changed_at = listed.stat().st_ctime_ns  # a list that was copied into place can have an earlier mtime
@@ -87,6 +87,10 @@ def delete_outdated_reports(state_dir: Path) -> None:
             "the new list, run `raflora audit`",
             names=[path.name for path in deleted],
         )
+
+
+def _opt_out_file(data: DataConfig) -> Path | None:
+    return file_of(data.opt_out.expanduser()) if data.opt_out else None
 
 
 def _private_folders(state_dir: Path, data: DataConfig | None) -> list[Path]:
