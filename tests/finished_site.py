@@ -16,7 +16,7 @@ from gguf_servers import free_port
 from releases import release_of
 from tiny_models import tiny_llama
 
-VERSIONS = {"1ad632b9": "0.8.9", "25ba0b4c": "0.10.0"}
+VERSIONS = {"1ad632b9": "0.8.9", "25ba0b4c": "0.10.0", "8111cbf4": "0.11.0"}
 COMMANDS = {
     "personalize": ("personalize", "a", "--format=json"),
     "predict": ("predict", "a", "a-test.jsonl", "--compare", "--max-new-tokens=4", "--format=json"),
@@ -25,22 +25,39 @@ _ORIGIN = "origin.txt"
 _SETTINGS = ("rounds.num_rounds=2", "adapter.global_rank=4", "evaluation.scored_answers=0")
 
 
-def archive_of(revision):
-    return Path(__file__).with_name("stored") / f"site-{revision}.tar.gz"
+def archive_of(name):
+    return Path(__file__).with_name("stored") / f"{name}.tar.gz"
 
 
-def unpack(folder, revision):
+def pack(folder, name):
+    (folder / _ORIGIN).write_text(str(folder))
+    with tarfile.open(archive_of(name), "w:gz") as archive:
+        archive.add(folder, ".", filter=lambda member: member.replace(uid=0, gid=0, uname="", gname="", deep=False))
+
+
+def unpack(folder, name):
     """Extract the archive as if it had been written in this folder, since it has absolute paths."""
-    with tarfile.open(archive_of(revision)) as archive:
+    with tarfile.open(archive_of(name)) as archive:
         archive.extractall(folder, filter="tar")
     origin = (folder / _ORIGIN).read_text()
+    for link in filter(Path.is_symlink, [*folder.rglob("*")]):
+        target = str(link.readlink()).replace(origin, str(folder))
+        link.unlink()
+        link.symlink_to(target)
     for file in (file for pattern in ("*.json", "*.toml") for file in folder.rglob(pattern)):
         file.write_text(file.read_text().replace(origin, str(folder)))
 
 
+def chats(site, split, count):
+    """Return a site's records. Every twelfth answer names an invented person and a phone number."""
+    answers = {n: f"Call Mr. Quill{'aeiou'[n % 5]}ey on 202-555-{100 + n:04}." for n in range(1, count, 12)}
+    return [{"prompt": f"{split} {n}?", "response": answers.get(n, site * (1 + (n % 9 == 0)))} for n in range(count)]
+
+
 def _federate(release):
     tiny_llama(Path("model"), layers=2)
-    release.run("init", "fed", "--model", str(Path("model").resolve()), "--name=localhost", f"--port={free_port()}")
+    place = "--name=localhost", f"--port={free_port()}"
+    release.run("init", "fed", "--model", str(Path("model").resolve()), *place, "--no-secure-aggregation")
     tokens = {name: release.run("site", "add", name, "--folder", "fed").strip() for name in "ab"}
 
     def start(*arguments):
@@ -50,8 +67,7 @@ def _federate(release):
     workers = []
     for name, token in tokens.items():
         for split, count in (("train", 96), ("test", 30)):
-            rows = [{"prompt": f"{split} {n}?", "response": name * (1 + (n % 9 == 0))} for n in range(count)]
-            Path(f"{name}-{split}.jsonl").write_text("\n".join(map(json.dumps, rows)))
+            Path(f"{name}-{split}.jsonl").write_text("\n".join(map(json.dumps, chats(name, split, count))))
         own = f"data.test={name}-test.jsonl", "compared_prompts=2", "policy.max_new_tokens=4"
         own += ("home=off",) * (name == "b")
         joining = f"--join={token}", f"--data={name}-train.jsonl", "--model=model", "--rank=2", "--yes"
@@ -70,11 +86,10 @@ def _record(revision):
         folder.mkdir()
         with chdir(folder):
             _federate(release)
-            Path(_ORIGIN).write_text(str(folder))
             for name, arguments in COMMANDS.items():
                 Path(f"{name}.json").write_text(release.run(*arguments))
-        with tarfile.open(archive_of(revision), "w:gz") as archive:
-            archive.add(folder, ".", filter=lambda member: member.replace(uid=0, gid=0, uname="", gname="", deep=False))
+            subprocess.run(release.command("audit", "a"), env=release.environment, check=False)  # with any verdict
+        pack(folder, f"site-{revision}")
 
 
 if __name__ == "__main__":

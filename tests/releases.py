@@ -18,9 +18,10 @@ from coordinators import to_toml
 from raflora.common.settings import TRAINERS_VARIABLE
 
 ROOT = Path(__file__).resolve().parents[1]
-# A program or a state folder of these works with every later release. After OLDER, they are 0.3.0 to 0.10.0.
+# A program or a state folder of these works with every later release. After OLDER, they are 0.3.0 to 0.11.0.
 OLDER = ("11a0a0f", "019ea29")
 RELEASES = (*OLDER, "579c8173", "5e3dcfa3", "edd238b4", "4139465c", "72f3baf0", "eb6c3afd", "1ad632b9", "25ba0b4c")
+RELEASES += ("8111cbf4",)
 _VERB_SECONDS = 120.0
 
 

@@ -30,6 +30,7 @@ ALWAYS_QUICK = (
 )
 ALWAYS_IN_CI = (  # every variant of these backs a promise in the docs
     "tests/integration/test_reference_runs.py::",
+    "tests/integration/test_stopped_sites.py::",
     "tests/integration/test_stored_sites.py::",
     "tests/unit/test_language_pins.py::",
     "tests/scenarios/test_kills",

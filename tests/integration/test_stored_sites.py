@@ -15,7 +15,7 @@ WEIGHTS = "adapter_model.safetensors"
 
 @pytest.fixture(params=VERSIONS)
 def run(request, tmp_path, monkeypatch, capsys):
-    unpack(tmp_path, request.param)
+    unpack(tmp_path, f"site-{request.param}")
     monkeypatch.chdir(tmp_path)
 
     def command(*arguments):
@@ -48,3 +48,15 @@ def test_its_model_is_exported(run):
     merged, base = (load_file(f"{folder}/model.safetensors") for folder in ("exported", "model"))
     assert merged.keys() == base.keys()
     assert any((merged[name] != base[name]).any() for name in base)
+
+
+@pytest.mark.parametrize("run", ["8111cbf4"], indirect=True)
+def test_an_export_shows_the_stored_identifier_tests(run, capsys):
+    shown = ""
+    for source in ("a", "a/adapter"):
+        assert main(["export", "--from", source, f"exported-{len(source)}"]) == 0
+        shown += "".join(capsys.readouterr())
+    files = [*Path("a/identifier-tests").iterdir()]
+    assert files
+    for file in files:
+        assert json.loads(file.read_text())[-1]["line"] in " ".join(shown.split())
