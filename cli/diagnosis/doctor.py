@@ -215,7 +215,7 @@ async def _worker(config: WorkerConfig, timeout_seconds: float) -> AsyncIterator
     for check in found:
         yield check
     if target is not None:
-        async for check in check_connections(replace(target, policy=config.policy, site=config)):
+        async for check in check_connections(replace(target, site=config)):
             yield check
     if config.coordinator.store:
         yield await asyncio.to_thread(check_store, config.coordinator.store)

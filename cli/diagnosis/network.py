@@ -45,11 +45,12 @@ from raflora.common.transport.wire_errors import error_from_status
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, is_older, software_version
 from raflora.v1 import federation_pb2, federation_pb2_grpc, status_pb2, status_pb2_grpc
 from raflora.worker.agent.auth.certificates import authority_of, certificate_in, check_files, pem_of
-from raflora.worker.agent.guard.policy import PolicyRefused, check_handshake, check_secure_aggregation
+from raflora.worker.agent.guard.agreed_protection import check_agreed_protection
+from raflora.worker.agent.guard.policy import PolicyRefused, check_handshake
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.agent.transport.presigned_urls import StoreFailed, check_reachable
 from raflora.worker.agent.transport.wire_messages import handshake_result_of
-from raflora.worker.config import SitePolicy, WorkerConfig
+from raflora.worker.config import WorkerConfig
 
 MOST_CLOCK_SECONDS = 60.0
 FEW_DAYS_SECONDS = 7 * DAY_SECONDS
@@ -82,7 +83,6 @@ class Target:
     timeout_seconds: float
     is_join_token: bool = False  # a join token replaces the certificate and permits only enrollment
     looks_on: bool = False  # connect as an observer or operator, who may not use the workers' handshake
-    policy: SitePolicy | None = None  # the site's policy, if a worker is being checked
     site: WorkerConfig | None = None  # the site's settings, if a worker is being checked
 
 
@@ -149,7 +149,7 @@ async def _check_responses(target: Target, now: Callable[[], float]) -> AsyncIte
         except RafloraError as error:
             yield _refused(error)
             return
-        if target.policy is None and not target.is_join_token:
+        if target.site is None and not target.is_join_token:
             for check in await _warnings(channel, target):
                 yield check
 
@@ -201,9 +201,8 @@ async def _handshake(channel: grpc.aio.Channel, target: Target, now: Callable[[]
     if is_older(answer.software_version, than=software_version()):
         what = f"the coordinator runs raflora {plain(answer.software_version)}, this machine {software_version()}"
         checks.append(warning("upgrade", what, "upgrade the coordinator first: it may lack features of this version"))
-    if target.policy is not None:
-        checks.append(_allowed(target.policy, handshake_result_of(answer)))
     if target.site is not None:
+        checks.append(_allowed(target.site, handshake_result_of(answer)))
         named = check_classes(target.site, answer.model.task, answer.model.labels)
         checks += await asyncio.to_thread(list, named)
     if not answer.wall_time_seconds:
@@ -211,10 +210,10 @@ async def _handshake(channel: grpc.aio.Channel, target: Target, now: Callable[[]
     return [*checks, clock(answer.wall_time_seconds - (asked_at + answered_at) / 2)]
 
 
-def _allowed(policy: SitePolicy, handshake: HandshakeResult) -> Check:
+def _allowed(site: WorkerConfig, handshake: HandshakeResult) -> Check:
     try:
-        check_handshake(policy, handshake)
-        check_secure_aggregation(policy, handshake)
+        check_handshake(site.policy, handshake)
+        check_agreed_protection(site, handshake)
     except PolicyRefused as error:
         advice = "the worker would refuse to join; change the site's policy or the federation's settings"
         return failed("policy", plain(str(error)), advice)

@@ -10,8 +10,8 @@ from pathlib import Path
 from raflora.cli.joining.lines import section
 from raflora.common.system.durable import write_durably
 from raflora.common.text.timestamps import format_timestamp
+from raflora.worker.agent.guard.agreed_protection import CONSENT_FILE
 
-FILE_NAME = "consent.txt"
 _WIDTH = 100
 
 
@@ -20,10 +20,10 @@ def record_consent(state_dir: Path, header: Iterable[str], sections: Mapping[str
     body = (text for heading, lines in sections.items() for text in section(heading, lines, _WIDTH))
     entry = "\n".join([*section("agreed", [format_timestamp(time.time())], _WIDTH), *header, *body])
     text = "\n".join(filter(None, (read_consent(state_dir), f"{entry}\n")))
-    write_durably(state_dir / FILE_NAME, text.encode(errors="replace"))
+    write_durably(state_dir / CONSENT_FILE, text.encode(errors="replace"))
 
 
 def read_consent(state_dir: Path) -> str:
     """Return the record, which is empty if the site has not joined with `--join`, or did so with an earlier release."""
-    file = state_dir / FILE_NAME
+    file = state_dir / CONSENT_FILE
     return file.read_text(encoding="utf-8", errors="replace") if file.exists() else ""

@@ -55,6 +55,7 @@ from raflora.common.transport.channel import addresses_of, proxy_of
 from raflora.worker.agent.auth.certificates import pem_of
 from raflora.worker.agent.auth.identity import lock_state_dir
 from raflora.worker.agent.guard import policy, validation
+from raflora.worker.agent.guard.agreed_protection import check_agreed_protection
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.messages import HandshakeResult, ModelRequest
 from raflora.worker.agent.privacy.shared_ledger import worker_with_same_data
@@ -95,6 +96,8 @@ _FOLLOWING = {
     "data.train": ("data.one_hot", "data.group_by", "data.include"),
     "model.path": ("model.revision",),
 }  # void after a change
+_NEED_CONSENT = {"data.train", "model.path", "policy.min_organisations"}  # after any change
+_WEAKER = {"policy.privacy.shared_noise": "true", "policy.require_masked": "false"}  # these values need it too
 _CONVENTIONS = {
     "option_columns": "the options follow the question",
     "json_columns": "these cells are read as lists or objects",
@@ -168,8 +171,7 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
         return file
     settings = (earlier or {"state_dir": _toml_string(token.site)}) | changed
     needs_probe = False
-    # The user has not confirmed these.
-    if changed.keys() & {"data.train", "model.path"} or changed.get("policy.privacy.shared_noise") == "true":
+    if changed.keys() & _NEED_CONSENT or changed.items() & _WEAKER.items():
         outdated = {key for cause in changed for key in _FOLLOWING.get(cause, ())} - given.keys()
         kept = {key: value for key, value in settings.items() if key not in outdated}
         settings, needs_probe = await _confirmed(
@@ -462,7 +464,7 @@ async def _fetch_handshake(draft: WorkerConfig) -> HandshakeResult:
         handshake = await handshake_from_coordinator(draft, _ANSWER_SECONDS)
     validation.check_handshake(handshake)
     policy.check_handshake(draft.policy, handshake)
-    policy.check_secure_aggregation(draft.policy, handshake)
+    check_agreed_protection(draft, handshake)
     check_script(draft, handshake.model.task)  # avoids writing settings with which this site could never train
     return handshake
 

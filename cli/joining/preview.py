@@ -292,8 +292,11 @@ def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
     is_private = handshake.protection is Protection.PRIVATE
     if not (handshake.protection.is_masked or config.evaluator):  # the members can change after a site has consented
         yield Line(
-            f"! {disclosure.ROUNDS_OF_TWO}", "! In a round of two organizations, each can derive the other's update."
+            f"! {disclosure.READABLE_UPDATES} {disclosure.ROUNDS_OF_TWO}",
+            "! The operator can read your updates. In a round of two organizations, so can the other one.",
         )
+    if handshake.protection is Protection.SECURE and handshake.has_extra_core and not config.evaluator:
+        yield disclosure.SHARED_RANK.format(handshake.min_organisations)
     if (budget := config.policy.privacy) is None:
         if is_private and not config.evaluator:
             yield f"! no privacy budget, although the federation proposes epsilon {handshake.epsilon:g}"
@@ -318,13 +321,16 @@ def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
 
 
 def consent_settings(config: WorkerConfig, handshake: HandshakeResult) -> list[str]:
-    """Return the settings that record the consent, so that the site sends only what `upload_lines` announced."""
+    """Return the settings that record the consent, so that the site sends only what and how `upload_lines` says."""
     offer = offer_by_settings(config, handshake)
     sends = {one.setting: one.name in offer.sent for one in offer.statuses if one.switch}
     sends |= {"may_send_preprocessing": True} if offers_preprocessing(config, handshake) else {}
     sends |= {"may_send_retention": True} if offers_retention(config, handshake) else {}
     sends |= {"may_send_own_results": False} if is_summing(config, handshake) else {}
-    return [f"policy.{setting}={str(does).lower()}" for setting, does in sends.items()]
+    settings = [f"policy.{setting}={str(does).lower()}" for setting, does in sends.items()]
+    if handshake.protection.is_masked and not config.evaluator:
+        settings += ["policy.require_masked=true", f"policy.min_organisations={handshake.min_organisations}"]
+    return settings
 
 
 def _final_reports(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:

@@ -72,13 +72,25 @@ SMALL_SITE = (
     "Beside much larger sites, each of your records counts several times as much as one of theirs, so the adapter "
     "may reveal more of them."
 )
+READABLE_UPDATES = "This federation has no secure aggregation, so its operator can read each site's updates."
 ROUNDS_OF_TWO = (
     "In a federation of two organizations, or a round that the others miss, each of the two can derive the other's "
     "update from the adapter. Secure aggregation, which needs three, prevents this."
 )
+SHARED_RANK = "with secure aggregation, no site trains above the rank that {} organizations reach"
+SUMS_OF = "sums over at least {} organizations"  # stored consents and joins are searched for it, so it must not change
 SKETCHES_SHOW_WORDS = "The basis sketches showed the coordinator most words of up to 256 records per site."
 SHARED_NOISE = "the coordinator follows the protocol and fewer than a third of the sites in each sum collude with it"
 SUMMED = "the coordinator sees this only summed over at least {} organizations"
+
+
+def describe_too_few(found: int, fewest: int, *, is_private: bool) -> str:
+    """Say that secure aggregation lacks organizations, and how a federation runs with fewer."""
+    return (
+        f"secure aggregation needs {fewest} organizations, and has {found}: add more with `raflora site add`, or let "
+        f"the operator read each update in a new federation from `raflora init --no-secure-aggregation`"
+        f"{' without --epsilon' * is_private}"
+    )
 
 
 def warn_of_repeating(task: str, *, num_sites: int = 1, num_budgets: int = 0) -> str:
@@ -133,7 +145,7 @@ def describe_update(*, trains_core: bool, has_extra_core: bool, modules_to_save:
     if has_extra_core and not trains_core:
         what += " and a small core matrix per layer"
     head = f"; also all weights of the head or other fully trained modules ({', '.join(modules_to_save)})"
-    reader = f", with secure aggregation: the coordinator sees only sums over at least {fewest} organizations"
+    reader = f", with secure aggregation: the coordinator sees only {SUMS_OF.format(fewest)}"
     return (
         what
         + (reader if fewest else ", which the coordinator can read")

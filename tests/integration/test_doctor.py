@@ -16,6 +16,7 @@ from canned_coordinator import serving as canned_serving
 from coordinators import settings_of
 from doctors_cases import identity, listening
 from identities import Identities, serving
+from joining_sites import worker
 
 from raflora.cli.diagnosis import network
 from raflora.cli.diagnosis.checks import Check, Verdict, as_json, ok, warning, worst
@@ -87,8 +88,9 @@ async def test_an_admitted_worker_passes_every_check(identities: Identities, tmp
 async def test_a_site_learns_whether_its_policy_lets_it_take_part(
     policy: SitePolicy, found: str, identities: Identities, tmp_path: Path
 ) -> None:
+    site = worker(tmp_path).model_copy(update={"policy": policy})
     async with federation(tmp_path, identities) as address:
-        checks = await way(address, identities.worker("clinic-a"), policy=policy)
+        checks = await way(address, identities.worker("clinic-a"), site=site)
     assert found in checks["policy"].found
     assert (checks["policy"].verdict is Verdict.OK) == (found == "allows this federation")
 

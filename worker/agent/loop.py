@@ -57,6 +57,7 @@ from raflora.worker.agent.display import current_display
 from raflora.worker.agent.drift_store import delete_drift_files
 from raflora.worker.agent.final_adapter import deliver_final_adapter
 from raflora.worker.agent.guard import policy, validation
+from raflora.worker.agent.guard.agreed_protection import check_agreed_protection, mark_of
 from raflora.worker.agent.guard.report_offer import (
     SENDS_PREPROCESSING,
     SENDS_RETENTION,
@@ -220,9 +221,7 @@ class Agent:
         model = handshake.model
         await self._refuse_unless(lambda: validation.check_handshake(handshake))
         await self._refuse_unless(lambda: policy.check_handshake(self._context.config.policy, handshake))
-        await self._refuse_unless(
-            lambda: policy.check_secure_aggregation(self._context.config.policy, handshake), is_shared=True
-        )
+        await self._refuse_unless(lambda: check_agreed_protection(self._context.config, handshake), is_shared=True)
         check_script(self._context.config, model.task)
         settled = apply_probe(self._context.config, handshake)
         config = settled.config
@@ -297,6 +296,7 @@ class Agent:
         details = JoinDetails(handshake.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data, used)
         has_retention = await asyncio.to_thread(sends_retention, config, handshake)
         marks = HEAD_STATISTICS.mark * (layer is not None) + offer.marks + SENDS_RETENTION * has_retention
+        marks += mark_of(handshake)
         joined = await notices.send_join(self._context, details, _join_entry(details, marks, counts))
         await self._refuse_unless(lambda: validation.check_join_result(joined))
         await self._refuse_unless(lambda: policy.check_manifest(config.policy, joined.manifest_digest))

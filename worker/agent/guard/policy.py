@@ -22,6 +22,7 @@ from raflora.worker.config import PrivacyPolicy, SitePolicy, WorkerConfig
 from raflora.worker.egress import SentSoFar
 from raflora.worker.trainer_protocol import GENERATION
 
+SECURE_TERMS = ("require_masked", "min_organisations")
 _SHOWN = 8  # maximum number of list entries in a message
 
 _TOO_SHORT = "with so little training, individual updates can be recovered from the sum"
@@ -39,8 +40,12 @@ class PolicyRefused(RafloraError):
 def stricter(one: SitePolicy, other: SitePolicy) -> SitePolicy:
     """Return the policy that allows only what both policies allow. The argument order does not matter."""
     switches = (quantity.setting for quantity in SWITCHED)
+    given = one.model_fields_set | other.model_fields_set
+    # A term of secure aggregation that neither policy sets stays unset (agreed_protection.py).
+    terms = {key: max(getattr(one, key), getattr(other, key)) for key in given.intersection(SECURE_TERMS)}
     return SitePolicy(
         **dict[str, Any]({key: _if_both(getattr(one, key), getattr(other, key)) for key in switches}),
+        **terms,
         allowed_federations=_in_both(one.allowed_federations, other.allowed_federations),
         allowed_manifests=_in_both(one.allowed_manifests, other.allowed_manifests),
         allowed_initial_adapters=_in_both(one.allowed_initial_adapters, other.allowed_initial_adapters),
@@ -68,8 +73,6 @@ def stricter(one: SitePolicy, other: SitePolicy) -> SitePolicy:
         min_class_records=max(one.min_class_records, other.min_class_records),
         require_offline=one.require_offline or other.require_offline,
         privacy=_more_private(one.privacy, other.privacy),
-        require_masked=one.require_masked or other.require_masked,
-        min_organisations=max(one.min_organisations, other.min_organisations),
         allowed_organisations=_in_both(one.allowed_organisations, other.allowed_organisations),
         allowed_keys=_in_both(one.allowed_keys, other.allowed_keys),
     )
@@ -95,13 +98,15 @@ def check_secure_aggregation(policy: SitePolicy, handshake: HandshakeResult) -> 
     if policy.demands_masks and not handshake.protection.is_masked:
         raise PolicyRefused(
             "site policy: secure aggregation is required, but this federation's coordinator sees every site's "
-            "update; the operator can set aggregation.masked when initializing a federation"
+            "update; the operator can set aggregation.masked when initializing a federation, or the site can agree "
+            "by setting policy.require_masked = false (`raflora docs secure-aggregation`)"
         )
     if 0 < handshake.min_organisations < policy.min_organisations:
         raise PolicyRefused(
             f"site policy: this federation reveals sums of {handshake.min_organisations} organizations, but this "
             f"site's min_organisations is {policy.min_organisations}; the operator can initialize a federation with "
-            f"aggregation.min_organisations = {policy.min_organisations}"
+            f"aggregation.min_organisations = {policy.min_organisations}, or the site can agree by setting "
+            f"policy.min_organisations = {handshake.min_organisations}"
         )
 
 
