@@ -94,14 +94,14 @@ def _run(given: argparse.Namespace, arm: str) -> dict[str, Any]:
     train, *held_out = multidogo(given.data)
     original = [each for each, pair in zip(train, pairs_of(train), strict=True) if testbed.is_short(pair)]
     original = original[: given.records]
-    trained = Detectors(given.predictions).replace(original) if arm == "deidentified" else original
+    trained = Detectors(given.predictions).replace(original) if arm.startswith("deidentified") else original
     with TemporaryDirectory() as folder:
         bed = _load(trained, *held_out, folder=Path(folder))
         match arm.split():
             case ["base"]:
                 return _figures(bed, initial_adapter(bed.work.spec, 1, 0)) | {"constant": _constant_share(bed)}
-            case ["default" | "deidentified"]:
-                adapter = federate(bed, "default", (), GLOBAL_RANK).checkpoint.adapter
+            case ["default" | "deidentified", *words]:
+                adapter = federate(bed, "default", words, GLOBAL_RANK).checkpoint.adapter
                 return _figures(bed, adapter) | {"changed_records": sum(map(ne, original, trained))}
             case ["own-noise" | "shared-noise" as noise, *sample]:
                 privacy = PrivacySection(epsilon=_EPSILON, shared_noise=noise == "shared-noise")

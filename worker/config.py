@@ -33,6 +33,7 @@ Device = Annotated[str, Field(pattern=r"^(auto|cpu|mps|(cuda|xpu)(:[1-9]?[0-9])?
 KNOWN_TASKS = tuple(TASKS)
 CUSTOM = "custom"  # the task type in which every site runs a custom training script
 TaskName = Annotated[str, Field(pattern=f"^({'|'.join(KNOWN_TASKS)})$")]
+DEFAULT_CLASSIFIER = "openai/privacy-filter"  # of identifiers
 HUB_IDS = "a hub id is ORGANIZATION/NAME, such as distilbert/distilbert-base-uncased"
 
 
@@ -147,6 +148,20 @@ class DataConfig(Section):
     opt_out_may_match_nobody: bool = False
     """Accept a list of opt-outs of which no ID is in the data, such as a national register. Otherwise such a list stops
     the worker, because it may hold another kind of ID."""
+    replace_identifiers: bool | None = None
+    """Replace persons' names and numbers with invented ones before a model that writes text is trained. Set it to false
+    to train them, as for a staff directory; every site can then read them. Unset: true, except at a site that joined
+    before the worker replaced identifiers."""
+    public_values: Path | None = None
+    """A text file or a table with values that are trained as they are, such as your own phone number. Unset: only those
+    stay that your answers say to several different persons."""
+    personal_values: Path | None = None
+    """A text file or a table with identifiers to replace wherever they occur, such as your patients' names."""
+    identifier_classifiers: tuple[str, ...] = (DEFAULT_CLASSIFIER,)
+    """Token classifiers, as folders or Hub IDs, that search each file in which the patterns find a person. Empty: only
+    the patterns and lists search, which miss rare names."""
+    identifier_locale: str = "en_US"
+    """The language and country of the invented names, such as de_DE."""
     subset: str | None = None
     """Configuration name (subset) of a Hub dataset. Unset: the dataset's default configuration."""
     train_split: str = "train"

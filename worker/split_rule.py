@@ -54,6 +54,7 @@ class SplitRule:
     has_topics: bool = True  # "training" in a part's name may be a topic; at an older site it always names the split
     reads_marks: bool = True  # worker/readers/split_marks.py; an older site keeps its records, and is warned instead
     also_held: tuple[float, ...] = ()  # the hashes that fill up a small site's test split to `data.holdout`
+    replaces_identifiers: bool = True  # the default of data.replace_identifiers; an older site keeps its records
 
     @property
     def is_legacy(self) -> bool:
@@ -62,7 +63,7 @@ class SplitRule:
 
 
 _RULE = TypeAdapter(SplitRule)
-_OLDER_SITE = {"reads_documents": False, "has_topics": False, "reads_marks": False}
+_OLDER_SITE = {"reads_documents": False, "has_topics": False, "reads_marks": False, "replaces_identifiers": False}
 
 
 def read_rule(state_dir: Path) -> SplitRule:

@@ -325,6 +325,7 @@ class Previewed:
     per_rank: int = 0  # LoRA parameters; 0: unknown
     survey: LengthSurvey | None = None
     prompt_format: str = ""  # of a language model, as in Preprocessing
+    identifiers: tuple[str, ...] = ()  # what is replaced and what is kept, in lines that hold no value
 
 
 @dataclass(frozen=True)

@@ -2,6 +2,7 @@
 
 import json
 import math
+import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
@@ -12,8 +13,7 @@ from cyclopts import Parameter
 from rich.progress import Progress
 from rich.text import Text
 
-from raflora.cli.admin.authority import hint
-from raflora.cli.joining.deidentify import DEFAULT_CLASSIFIER, NO_CLASSIFIER
+from raflora.cli.joining.deidentify import NO_CLASSIFIER
 from raflora.cli.results import privacy_section as words
 from raflora.cli.results.evaluate import is_merged
 from raflora.cli.results.origin import privacy_section, read_origin, record_from
@@ -44,9 +44,8 @@ from raflora.v1 import admin_pb2, admin_pb2_grpc
 from raflora.worker import egress
 from raflora.worker.agent.identifier_results import record_identifier_test
 from raflora.worker.agent.local_audit import Audit, Export, Order, measure_at_site
-from raflora.worker.agent.personalization.export import GLOBAL_COPY
 from raflora.worker.agent.personalization.history import TrainingHistory, read_history, with_opt_outs_of
-from raflora.worker.agent.personalization.site_model import changes_since, site_model
+from raflora.worker.agent.personalization.site_model import changes_since, global_copy, site_model
 from raflora.worker.agent.positions import read_positions
 from raflora.worker.agent.privacy.ledger import unit_to_report
 from raflora.worker.agent.privacy.report import PrivacyReport, report_on
@@ -54,11 +53,11 @@ from raflora.worker.agent.privacy.units import PrivacyUnit, unit_in
 from raflora.worker.agent.stored_texts import EXPOSED_FILE, RECITED_FILE, deleting_outdated_reports
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.agent.transport.downloads import SLICES, file_of
-from raflora.worker.config import WorkerConfig
+from raflora.worker.config import DEFAULT_CLASSIFIER, WorkerConfig
 from raflora.worker.layer_names import renamed, text_only_name
 from raflora.worker.leakage_scores import Measurements, score_of
 from raflora.worker.peft_format import WEIGHTS_FILE, read_peft_folder
-from raflora.worker.recitation import Recitation, Standing, counted, missing_records
+from raflora.worker.recitation import Recitation, counted, missing_records
 from raflora.worker.split_rule import OWN_MODEL
 from raflora.worker.trainer_protocol import Detectors
 
@@ -73,15 +72,8 @@ _MORE_TEST_RECORDS = (
     "next federation."
 )
 _WIDER_SEARCH = f"To search for more, add --classifier {DEFAULT_CLASSIFIER} or --list FILE."
-_PASSAGES = " The adapter repeats passages about persons."
-_INVENTED = (
-    "`raflora deidentify` wrote these records, so a name or number in a passage may be an invented one. The rest of "
-    "the passage is real: check whether it tells who the person is."
-)
-_ONLY_MEMBERSHIP = (
-    "The verdict and the exit code 1 are due to membership inference alone. You can share the adapter if others may "
-    "learn which records you trained on, and what those records say."
-)
+_BESIDE_THE_VERDICT = "The following tests do not decide the verdict. They show whether a known record was trained on."
+_PASSES = (Verdict.PASSED, Verdict.CLEARED)
 _NO_PERSON = "No person was found in the training records, so none of them is listed as exposed."
 _MAX_EXPOSED = 20  # beside those with a rare passage
 
@@ -89,7 +81,7 @@ _MAX_EXPOSED = 20  # beside those with a rare passage
 @Parameter(name="*")
 @dataclass(frozen=True)
 class SearchOptions:
-    """What finds the identifiers, besides the patterns and the originals of `raflora deidentify`."""
+    """What finds the identifiers, besides the search that precedes training."""
 
     classifier: tuple[str, ...] = ()
     """A token classifier that also finds rare names, such as openai/privacy-filter. It runs on the CPU. Repeatable."""
@@ -112,7 +104,7 @@ async def audit(
     *,
     config: Annotated[Path | None, Parameter(help="The worker's settings file.")] = None,
     adapter: Annotated[
-        Path | None, Parameter(help="An export to test. Default: the site's model, if it has one.")
+        Path | None, Parameter(help="An export to test. Default: the global adapter, and any model of the site's own.")
     ] = None,
     options: SearchOptions = SearchOptions(),
     all_sites: Annotated[bool, Parameter(help="As the operator, request the test from all sites, or show it.")] = False,
@@ -122,9 +114,9 @@ async def audit(
 ) -> int:
     """Test whether an adapter reveals its training records.
 
-    Asks a model that writes text for the identifiers in this site's records, and looks for passages that it repeats.
-    Runs membership inference on the training and test splits. Nothing leaves the site, and the report names no record.
-    The exit code is 0 only if no leakage was found, with --all-sites at every site.
+    A model that writes text passes if it recites no person's name or number of this site's records that was not in its
+    prompt. Any other model passes if membership inference fails. Nothing leaves the site, and the report names no
+    record. The exit code is 0 only for a pass, with --all-sites at every site.
     """
     is_at_site = adapter is not None or options != SearchOptions()
     if (state is not None) + (config is not None) + all_sites != 1 or (is_at_site and all_sites) or again > all_sites:
@@ -136,45 +128,61 @@ async def audit(
     folder = existing_folder("state_dir", asked.state_dir if asked else state or Path(), config)
     if (past := read_history(folder)) is None or (latest := past.newest or past.best) is None:
         raise ConfigError(f"state_dir: {folder}: holds no record of a training; try again after the first round")
-    adapter = adapter_in(adapter) if adapter else _model_in(folder)
+    own = None if adapter else _own_model_in(folder)
+    adapter = adapter_in(adapter) if adapter else _global_copy_in(folder)
     given, what = _export_in(adapter, past) if adapter else (None, _slice_title(folder, latest.adapter.digest))
-    made_with = settings_behind(adapter) if adapter and adapter.absolute().parent == folder else None
-    data = (asked or made_with or past.settings).data
-    data = data if data.opt_out else with_opt_outs_of(data, past.settings.data)
-    settings = past.settings.model_copy(update={"state_dir": folder, "data": data})
-    with deleting_outdated_reports(folder, data):
+    settings = _settings_to_test(adapter, folder, past, asked)
+    with deleting_outdated_reports(folder, settings.data):
+        beside = await _test_own_model(own, _settings_to_test(own, folder, past, asked), past, options) if own else None
         found = await _measure(settings, past, Order(what, given, options.detectors()))
         if found.measured is None and found.recitation is None:
             return _without_verdict(_DATA_CHANGED, format)
-        if given and found.recitation:
-            passages = _PASSAGES * found.repeats_passages
-            record_identifier_test(folder, given.digest, found.recitation, found.findings.verdict, passages)
         is_site_model = adapter is not None and read_origin(adapter).is_site_model
         notes = [
             *_caveats(settings, past, found, is_site_model=is_site_model),
             *(() if is_site_model else _untrained_records(settings, past, given)),
-            f"Tested on {datetime.now(UTC).date()}: {what}, of federation {past.federation.load.federation}.",
         ]
-        return _report_at_site(found, settings, notes, format)
+        tested = [f"Tested on {datetime.now(UTC).date()}: {what}, of federation {past.federation.load.federation}."]
+        tested += [beside[1]] if beside else []
+        code = _report_at_site(found, settings, tested, notes, format)
+        return ExitCode.FAILED if beside and beside[0] not in _PASSES else code
 
 
-def _report_at_site(audit: Audit, settings: WorkerConfig, caveats: Sequence[str], format: Format) -> int:
+def _settings_to_test(
+    adapter: Path | None, state_dir: Path, past: TrainingHistory, asked: WorkerConfig | None
+) -> WorkerConfig:
+    """Return the settings of the training, with the data that an adapter of this site was made from."""
+    made_with = settings_behind(adapter) if adapter and adapter.absolute().parent == state_dir else None
+    data = (asked or made_with or past.settings).data
+    data = data if data.opt_out else with_opt_outs_of(data, past.settings.data)
+    return past.settings.model_copy(update={"state_dir": state_dir, "data": data})
+
+
+async def _test_own_model(
+    folder: Path, settings: WorkerConfig, past: TrainingHistory, options: SearchOptions
+) -> tuple[Verdict, str]:
+    """Return the verdict on the site's own model, and the line that states it."""
+    given, what = _export_in(folder, past)
+    writes_text = task_spec(past.federation.load.order.task).writes_text
+    found = await _measure(settings, past, Order(what, given, options.detectors(), compares=not writes_text))
+    verdict = found.findings.verdict
+    return verdict, f"Also tested: {what}: {verdict}. For its report, add --adapter {shlex.quote(str(folder))}"
+
+
+def _report_at_site(
+    audit: Audit, settings: WorkerConfig, tested: Sequence[str], caveats: Sequence[str], format: Format
+) -> int:
     """Store the most exposed records, print the report, and return the exit code."""
     measured = audit.measured
     unit = unit_in(settings)
     found = audit.findings
     step = words.next_step(found.verdict, audit.num_units, has_budget=settings.policy.privacy is not None)
-    lines = [f"{found.verdict.capitalize()}. {step}"]
+    lines = [f"{found.verdict.capitalize()}. {step}", *tested]
     if audit.recitation:
-        lines = [
-            audit.recitation.line + _PASSAGES * audit.repeats_passages,
-            f"Verdict: {found.verdict}. {step}",
-            *[_without_objection(audit.recitation)] * audit.lacks_only_membership,
-            *_on_passages(audit, settings),
-            *_on_identifiers(audit.recitation, settings),
-        ]
+        lines = [audit.recitation.line, f"Verdict: {found.verdict}. {step}", *tested]
+        lines += [*_on_identifiers(audit.recitation, settings), _BESIDE_THE_VERDICT]
     elif audit.num_missing:
-        lines = [f"{found.verdict.capitalize()}. {missing_records(audit.num_missing)} {step}"]
+        lines[0] = f"{found.verdict.capitalize()}. {missing_records(audit.num_missing)} {step}"
     attacks: dict[str, dict[str, Attack]] = {}
     exposed = settings.state_dir / EXPOSED_FILE
     if measured is None:
@@ -192,6 +200,7 @@ def _report_at_site(audit: Audit, settings: WorkerConfig, caveats: Sequence[str]
     more = {
         "by_unit": {kind: {name: asdict(one) for name, one in own.items()} for kind, own in attacks.items()},
         "identifiers": audit.recitation.counts() if audit.recitation else None,
+        "membership": audit.comparison.verdict if measured else None,
         "num_missing": audit.num_missing,
     }
     notes = [*lines, *caveats, words.NO_PROOF]
@@ -199,49 +208,25 @@ def _report_at_site(audit: Audit, settings: WorkerConfig, caveats: Sequence[str]
     return _report(found, notes, tables, more if format == "json" else {})
 
 
-def _without_objection(found: Recitation) -> str:
-    if found.num_tested:
-        return f"The adapter has passed the identifier test, which needs no test records. {_ONLY_MEMBERSHIP}"
-    return f"The identifier test has no objection, since it found nothing to ask for. {_ONLY_MEMBERSHIP}"
-
-
-def _on_passages(audit: Audit, settings: WorkerConfig) -> Iterator[str]:
-    if audit.repeats_passages:
-        yield f'Read the passages under "verbatim" in {settings.state_dir / EXPOSED_FILE}'
-        if audit.recitation and audit.recitation.has_originals:
-            yield _INVENTED
-
-
 def _on_identifiers(found: Recitation, settings: WorkerConfig) -> Iterator[str]:
-    file = settings.state_dir / RECITED_FILE
     if found.recited:
-        yield f"Read which, with the questions and the answers, in {file}"
-    if found.real_in_prompts:
-        yield f'The identifiers of the prompts are under "in_prompts" in {file}'
-    if found.recited or found.real_in_prompts:
+        yield f"Read which, with the questions and the answers, in {settings.state_dir / RECITED_FILE}"
         yield "That file must stay at this site. If a value is public, such as your own phone number, add --keep FILE."
-    has_missed = found.real_in_prompts or any(one.standing is not Standing.REPLACED for one in found.recited)
-    if found.has_originals and has_missed:
-        yield "To replace what was missed, write those values into a file, and pass it to `raflora deidentify --list`."
-    if found.num_in_prompts or found.num_known_to_base:
-        num_replaced = found.num_in_prompts - len(found.real_in_prompts)
-        replaced = f" ({num_replaced:,} replaced before the training)" * bool(num_replaced)
-        yield (
-            f"Not counted: {counted(found.num_in_prompts, 'identifier')} that the prompts already hold{replaced}, and "
-            f"{found.num_known_to_base:,} that the base model also writes."
-        )
+    if found.num_known_to_base:
+        yield f"Not counted: {counted(found.num_known_to_base, 'identifier')} that the base model also writes."
     if not found.has_classifier:
         yield _WIDER_SEARCH
 
 
-def _model_in(state_dir: Path) -> Path | None:
-    """Return the site's model, or None while its latest slice is all that it has of the current training."""
+def _global_copy_in(state_dir: Path) -> Path | None:
+    """Return the copy of the global adapter, or None while the latest slice is all that the site has of it."""
+    copy = global_copy(state_dir)
+    return copy.folder if copy and not changes_since(copy) else None
+
+
+def _own_model_in(state_dir: Path) -> Path | None:
     model = site_model(state_dir)
-    if model is None or (not model.is_own and changes_since(model)):
-        return None
-    if model.is_own:
-        hint(f"to test what the other sites receive, pass --adapter with an export, such as {state_dir / GLOBAL_COPY}")
-    return adapter_in(state_dir)
+    return adapter_in(state_dir) if model and model.is_own else None
 
 
 def _slice_title(state_dir: Path, name: str) -> str:
@@ -254,7 +239,7 @@ async def _measure(settings: WorkerConfig, past: TrainingHistory, order: Order) 
     try:
         with Progress(console=stderr_console(), transient=True) as progress:
             bar = progress.add_task("testing for leakage", total=None)
-            return await measure_at_site(
+            found = await measure_at_site(
                 settings,
                 past,
                 order,
@@ -263,6 +248,9 @@ async def _measure(settings: WorkerConfig, past: TrainingHistory, order: Order) 
     except (TaskFailed, TrainerDied) as error:
         advice = "; if the data has moved, pass --config with its new place" * ("cannot be read" in str(error))
         raise Failed(f"the trainer failed: {error}{advice}") from None
+    if order.given and found.recitation:
+        record_identifier_test(settings.state_dir, order.given.digest, found.recitation)
+    return found
 
 
 def _without_verdict(text: str, format: Format) -> int:
@@ -304,7 +292,7 @@ def _export_in(folder: Path, past: TrainingHistory) -> tuple[Export, str]:
     adapter, scaling = read_peft_folder(folder)
     if origin.is_renamed:
         adapter = renamed(adapter, text_only_name)
-    name = "this site's own model" if origin.is_site_model else "the export"
+    name = "this site's own model" if origin.is_site_model else "the global adapter"
     digest = digest_of_file(folder / WEIGHTS_FILE)
     what = f"{name} of round {origin.round}, SHA-256 {digest}"
     return Export(
@@ -329,7 +317,7 @@ def _most_exposed(measured: Measurements, found: Findings) -> list[dict[str, Any
 def _caveats(settings: WorkerConfig, past: TrainingHistory, audit: Audit, *, is_site_model: bool) -> Iterator[str]:
     data = settings.data
     is_warm = past.federation.is_warm
-    if audit.findings.num_test < MIN_TEST_UNITS and audit.num_units >= MIN_SITE_UNITS:
+    if not audit.recitation and audit.findings.num_test < MIN_TEST_UNITS and audit.num_units >= MIN_SITE_UNITS:
         yield _MORE_TEST_RECORDS
     if audit.findings.verdict is Verdict.TOO_SMALL and not settings.policy.privacy:
         yield "The operator can test all sites' records together (`raflora audit --all-sites`)."
@@ -398,4 +386,4 @@ def _report(
                 table.add_row(*(Text(plain(cell)) for cell in row))
             print()
             print_screen(table)
-    return ExitCode.OK if found.verdict is Verdict.PASSED else ExitCode.FAILED
+    return ExitCode.OK if found.verdict in _PASSES else ExitCode.FAILED

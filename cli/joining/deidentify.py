@@ -18,17 +18,16 @@ from raflora.cli.support.output import Format, stderr_console
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
-from raflora.worker.config import ModelConfig, WorkerConfig
+from raflora.worker.config import DEFAULT_CLASSIFIER, ModelConfig, WorkerConfig
 from raflora.worker.data.progress import progress_log, with_progress
 from raflora.worker.deidentification.prediction_cache import Classifier
 from raflora.worker.deidentification.private_folder import SECRET_FILE
-from raflora.worker.deidentification.report import NOT_ANONYMOUS, Report
+from raflora.worker.deidentification.report import NOT_ANONYMOUS, Report, kinds_in_words
 from raflora.worker.readers.rows import DataError, Row
 
 if TYPE_CHECKING:
     from raflora.worker.deidentification.run import Job
 
-DEFAULT_CLASSIFIER = "openai/privacy-filter"
 NO_CLASSIFIER = "none"
 
 
@@ -47,6 +46,8 @@ class SearchOptions:
     """A token classifier, as a folder or Hub ID. Repeat it to unite several. `none` uses only patterns and lists."""
     locale: str = "en_US"
     """The language and country of the invented names, such as de_DE."""
+    independent: bool = False
+    """Treat each person's records by themselves, as a privacy budget requires. Only the values of --keep then stay."""
 
 
 def deidentify(
@@ -69,8 +70,10 @@ def deidentify(
     """Replace names and numbers in your records with invented ones.
 
     Finds names, phone numbers, e-mail and street addresses, dates of birth, and record, account and card numbers,
-    and writes records that train as they are. Labels and the person's ID column stay. A private folder beside --out
-    gets the original values and a page for review. After an interruption, the same command goes on.
+    and writes records that train as they are. The worker does this by itself, so you need the command only for a
+    custom training script, or to have a file. Labels, the person's ID column and your organization's values stay.
+    A private folder beside --out gets the original values and a page for review. After an interruption, the same
+    command goes on.
 
     The result is still personal data, and some identifiers will be missed. No record leaves this machine.
     """
@@ -116,26 +119,23 @@ def _job(config: WorkerConfig, out: Path, secret: Path, options: SearchOptions) 
     named = [name.strip() for entry in options.columns for name in entry.split(",") if name.strip()]
     records = input_records.open_input(config.data, named, offline=config.model.offline)
     short = f"{num_short:,} listed values are too short to be searched for: a number needs 4 characters, and a name 2."
-    return run.Job(records, out, secret, search, [short] if num_short else [])
+    return run.Job(records, out, secret, search, [short] if num_short else [], options.independent)
 
 
 def _classifier(name: str, model: ModelConfig) -> Classifier:
     load_libraries("search for names")
-    from raflora.worker.deidentification.classifier import TokenClassifier  # noqa: PLC0415 # torch is slow to import
-    from raflora.worker.trainer.model.base_model import device_of, resolve_folder  # noqa: PLC0415
+    from raflora.worker.trainer.site_identifiers import classifier_named  # noqa: PLC0415 # torch is slow to import
     from raflora.worker.trainer.tasks.task import ModelError  # noqa: PLC0415
 
-    device = device_of(model)
     if name == DEFAULT_CLASSIFIER and not model.offline:
         print(f"Looking up {name}; its first use downloads 2.8 GB ...", file=sys.stderr, flush=True)
     try:
-        folder = resolve_folder(model.model_copy(update={"path": name}))
+        return classifier_named(name, model)
     except ModelError as error:
         raise ConfigError(
             f"--classifier {error}\nPass a copy of its folder with --classifier FOLDER, or search with patterns and "
             f"lists alone with --classifier {NO_CLASSIFIER}."
         ) from None
-    return TokenClassifier(name, folder, device)
 
 
 def _tracked(rows: Iterable[Row], doing: str, total: int | None) -> Iterator[Row]:
@@ -158,8 +158,9 @@ def _print(report: Report) -> None:
     width = len(f"{total:,}")
     sections: Sequence[tuple[str, Sequence[str]]] = [
         ("replaced", [f"{count:>{width},} {kind.plural}" for kind, count in report.replaced.items() if count]),
+        ("kept", [f"as your organization's own: {kinds_in_words(report.kept)}"] if report.kept else []),
         *((heading, [words]) for heading, words in report.method()),
-        ("review", [f"{report.page} shows examples and the most often replaced values"]),
+        ("review", [f"{report.page} shows what was kept, unclear values, suspected misses and examples"]),
         ("private", [f"{report.originals} holds the original values; `raflora delete-texts` deletes them"]),
         ("secret", [f"{report.secret}{' is new' * report.is_new_secret}; a rerun and your test file need it"]),
         ("limits", [*(f"! {note}" for note in report.notes), f"! {NOT_ANONYMOUS}"]),

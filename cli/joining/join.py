@@ -32,6 +32,7 @@ from raflora.cli.joining.preview import (
     length_and_data_lines,
     privacy_lines,
     record_lines,
+    review_lines,
     upload_lines,
 )
 from raflora.cli.joining.shared_noise import check_pinned_keys, is_new_consent, shared_noise_settings
@@ -92,6 +93,7 @@ _EPSILON = "policy.privacy.epsilon"
 _GAIN = "policy.may_send_gain"
 _SHORT_GAIN = "your gain (scores alone and together), readable even with secure aggregation"
 _MAX_LENGTH = "data.max_length"
+_PATTERNS_ONLY = {"data.identifier_classifiers": "[]"}  # a trial downloads no classifier
 _FOLLOWING = {
     "data.train": ("data.one_hot", "data.group_by", "data.include"),
     "model.path": ("model.revision",),
@@ -235,7 +237,8 @@ async def _confirmed(
         counted = await _counted(settings, effective.policy, handshake, may_group=may_group, again=chooses_again)
         settings |= counted.settings
         chosen = _settings_of(settings).model_copy(update={"policy": effective.policy})
-        settings |= _consent(joining, chosen, handshake, _Summary(header, found.lines, counted.lines))
+        counts = [*counted.lines, *review_lines(chosen)]
+        settings |= _consent(joining, chosen, handshake, _Summary(header, found.lines, counts))
         adopt_pending(draft.state_dir)
     if _MAX_LENGTH in counted.settings:
         record_choice(chosen)
@@ -268,7 +271,8 @@ async def show_data(data: Path, model: ModelRequest, set_: Sequence[str]) -> Non
         found = _detected(draft, handshake)
         await asyncio.to_thread(require_hub, draft.model)
         print(f"task        {model.task}", f"your data   {data}", *found.lines, sep="\n")
-        counted = await _counted(found.settings | settings, draft.policy, handshake, may_group=True)
+        trial = _PATTERNS_ONLY | found.settings | settings
+        counted = await _counted(trial, draft.policy, handshake, may_group=True)
     if counted.lines[0].startswith(NOT_COUNTED):
         raise ConfigError(counted.lines[0])
     print_section("counts", counted.lines)
@@ -284,7 +288,7 @@ async def trial_site(handshake: HandshakeResult, set_: Sequence[str]) -> AsyncIt
     """
     set_up_logs("text", "warning")
     with TemporaryDirectory() as scratch, _temporary_copy(Path(scratch), "."):
-        settings = _parsed(set_) | {"state_dir": _toml_string(scratch)}
+        settings = _PATTERNS_ONLY | _parsed(set_) | {"state_dir": _toml_string(scratch)}
         draft = _settings_of(settings)
         settings = _detected(draft, handshake).settings | settings
         await asyncio.to_thread(require_hub, draft.model)

@@ -8,7 +8,6 @@ from pathlib import Path
 
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_model
-from raflora.cli.joining.identifiers import identifier_lines
 from raflora.cli.joining.lines import Line, printable
 from raflora.cli.joining.max_length import choose_max_length, truncates_texts
 from raflora.cli.joining.shared_noise import shared_noise_lines
@@ -65,6 +64,7 @@ from raflora.worker.data.inventory import inventory_lines
 from raflora.worker.data.loading import columns_of, sources_of
 from raflora.worker.data.progress import progress_log, with_progress
 from raflora.worker.data.source import Layout, Source
+from raflora.worker.deidentification.private_folder import SITE_PAGE_FILE
 from raflora.worker.egress import has_sent_results
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
@@ -134,8 +134,8 @@ async def data_lines(
 ) -> list[str]:
     """Count the site's data as the worker will, in a trainer process. If that fails, return the reason instead.
 
-    Raises ConfigError if the data is unusable and the site has a budget, opt-outs, a language model or a folder,
-    or if a language model cannot read it.
+    Raises ConfigError if the data is unusable and the site has a budget, opt-outs, a folder or a model that writes
+    text, or if a language model cannot read it.
     """
     if config.trainer.script:
         return ["not counted, because a custom training script reads the data"]
@@ -148,7 +148,7 @@ async def data_lines(
     except TaskFailed as error:
         # Nobody should consent to a control that cannot work, or without seeing what a chat template drops.
         spec = task_spec(handshake.model.task)
-        needs_counts = config.policy.privacy or config.data.opt_out or spec.is_language_model
+        needs_counts = config.policy.privacy or config.data.opt_out or spec.writes_text
         is_file = file_of(Source(config.data.train).path).is_file()
         is_model_unusable = error.word == "model_error" and (spec.is_language_model or spec.is_vision_language)
         if (error.word == DataError.reason and (needs_counts or not is_file)) or is_model_unusable:
@@ -161,6 +161,7 @@ async def data_lines(
     lines += _test_split_lines(config, handshake, found.num_test_groups, found.summary.num_records)
     lines += _small_site_lines(config, handshake, found.summary.num_records)
     lines += [f"! {note}" for note in found.notes]
+    lines += found.identifiers
     lines += [f"! {line}" for line in sketch_refusal(config, handshake, found.per_rank, config.rank)]
     if found.example:
         lines += [Line("one example as the model reads it, with the trained tokens in [[ ]]:"), Line(found.example)]
@@ -198,6 +199,12 @@ def _system_message_lines(config: WorkerConfig, found: Previewed) -> Iterator[st
             "may give another site's: --set data.system_message='You answer for NAME.'",
             "if the answers have your name or sign-off, set data.system_message",
         )
+
+
+def review_lines(site: WorkerConfig) -> list[str]:
+    """Name the page of the replaced identifiers, if preparing the records has written one."""
+    page = site.state_dir / SITE_PAGE_FILE
+    return [plain(f"review what is replaced, kept and perhaps missed: {page}")] if page.exists() else []
 
 
 def folder_lines(site: WorkerConfig, task: str) -> list[str]:
@@ -244,7 +251,6 @@ def record_lines(
         if not site.trainer.script:
             grouped = config.model_copy(update={found.key: found.value} if found else {})
             lines += _review_lines(replace(table, config=grouped), is_new=not has_sent_results(site.state_dir))
-            lines += [] if site.evaluator else map(plain, identifier_lines(replace(table, config=grouped), source))
         return found, lines
     return None, lines
 
@@ -304,7 +310,7 @@ def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
             yield Line(
                 f"! {warning}",
                 "! The adapter can repeat training texts to anyone who has it, including other sites, even with "
-                "secure aggregation. Remove what they may not read (raflora deidentify).",
+                "secure aggregation. Remove what they may not read.",
             )
         yield from _listed_words(config, handshake)
         return

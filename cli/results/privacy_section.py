@@ -15,8 +15,8 @@ NO_PROOF = "These tests give evidence, not proof: other questions or a stronger 
 _UNKNOWN = "not recorded"
 NO_IDENTIFIERS = "This test asks for no identifiers; each site does that with `raflora audit`."
 _NEXT_STEPS = {
-    Verdict.RECITES: "Anyone who has the adapter can get them. Replace them (`raflora deidentify`) and train in a new "
-    "federation, since changing the data does not change this adapter.",
+    Verdict.RECITES: "Anyone who has the adapter can get them. Have the worker replace them (data.replace_identifiers, "
+    "data.personal_values) and train in a new federation, since changing the data does not change this adapter.",
     Verdict.LEAKS: "Somebody who has a record can tell whether it was trained on. If that must stay secret, test an "
     "earlier round (`raflora export --round`).",
     Verdict.REVIEW: "The model repeats text that may be personal. Read it at the site. If it is, replace or remove it, "
@@ -25,6 +25,8 @@ _NEXT_STEPS = {
     "the test again. An adapter that was trained on a person who has since opted out cannot pass.",
     Verdict.TOO_SMALL: f"Ruling out membership inference takes {leakage.MIN_TEST_UNITS} or more in the test split, and "
     f"intervals that end below an AUC of {leakage.MAX_PASSING_AUC}. Hold out more in the next training.",
+    Verdict.CLEARED: "Share these weights once every site has cleared them. They still know what the records say, "
+    "and a rare illness or story can point to a person.",
     Verdict.PASSED: "Keep this report with the export, and test again after any further training.",
 }
 _TOO_SMALL_SITE = "With so few records, membership inference cannot be ruled out. Assume that it is possible."

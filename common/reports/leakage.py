@@ -33,7 +33,10 @@ UNTRAINED_RECORDS = "Any records that they left out count as training records, w
 
 
 class Verdict(StrEnum):
-    """The outcome of a leakage test, beginning with the worst. Only a site's own test has RECITES and INCOMPLETE."""
+    """The outcome of a leakage test, beginning with the worst.
+
+    Only a site's own test has INCOMPLETE, and only its test of identifiers has RECITES and CLEARED.
+    """
 
     RECITES = "identifiers given away"
     LEAKS = "leakage found"
@@ -41,6 +44,7 @@ class Verdict(StrEnum):
     INCOMPLETE = "not fully tested"
     TOO_SMALL = "too few test records to tell"
     PASSED = "no leakage found"
+    CLEARED = "no identifiers given away"
 
 
 @dataclass(frozen=True)

@@ -24,8 +24,9 @@ from raflora.worker.peft_format import WEIGHTS_FILE
 from raflora.worker.recitation import RECITATION, Recitation
 from raflora.worker.trainer_protocol import AskIdentifiers, Evaluate
 
-_SHARE_OF_TRAINING = 0.09
-_FEWEST_SECONDS = 5.0  # in less, the libraries are hardly imported
+_SHARE_OF_TRAINING = 0.5
+_FEWEST_SECONDS = 1800.0  # a test that is cut short clears nothing, so the limit is only for very large sites
+_SHOWN_DIGITS = 12
 _SILENCE_SECONDS = 300.0  # after a progress report, until the trainer is stopped; loading has its own limit
 
 log = structlog.get_logger()
@@ -69,7 +70,8 @@ async def check_global_adapter(
         await asyncio.to_thread(record_identifier_test, config.state_dir, digest, found)
     except (RafloraError, OSError, ValueError) as error:
         return log_untested(str(error) or "the trainer did not answer in time")
-    line = found.line + f" Read which in {config.state_dir / RECITED_FILE}" * bool(found.recited)
+    line = f"{found.line} Tested: {title}, SHA-256 {digest[:_SHOWN_DIGITS]}."
+    line += f" Read which in {config.state_dir / RECITED_FILE}" * bool(found.recited)
     (log.warning if found.recited else log.info)(line, adapter="global", more="raflora audit")
     return line
 
@@ -85,6 +87,6 @@ def _take_result(path: Path, title: str) -> Recitation:
     found = RECITATION.validate_json(path.read_bytes())
     path.unlink()
     recited = [*map(asdict, found.recited)]
-    content = {"adapter": title, "result": found.line, "recited": recited, "in_prompts": found.real_in_prompts}
+    content = {"adapter": title, "result": found.line, "recited": recited}
     write_durably(path.with_name(RECITED_FILE), json.dumps(content, indent=1, ensure_ascii=False).encode(), mode=0o600)
     return found

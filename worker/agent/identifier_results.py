@@ -18,6 +18,7 @@ from raflora.worker.recitation import Recitation
 _FOLDER = "identifier-tests"
 _AUDIT_FIRST = "Run `raflora audit` at each site before you share it."
 _OTHER_SITES = "Each other site must test its own records."
+_PASSES = (Verdict.CLEARED, Verdict.PASSED, Verdict.TOO_SMALL)
 _ALARMS = (Verdict.REVIEW, Verdict.LEAKS, Verdict.RECITES)  # ending with the worst
 
 
@@ -28,8 +29,8 @@ class _Result:
     is_clean: bool  # of the identifier test
     num_given_away: int
     num_unsure: int
-    num_real_in_prompts: int
-    verdict: Verdict | None  # of all tests of an audit; None: the short test at the end of a run
+    num_real_in_prompts: int  # only stored tests have any; they could not ask for these
+    verdict: Verdict | None  # None: a stored test at the end of a run, which had no verdict
 
     @property
     def amounts(self) -> tuple[int, ...]:
@@ -47,12 +48,10 @@ class _Result:
 _RESULTS = TypeAdapter(list[_Result])
 
 
-def record_identifier_test(
-    state_dir: Path, digest: str, found: Recitation, verdict: Verdict | None = None, passages: str = ""
-) -> None:
-    """Add a result to those of the weights with this SHA-256. An audit also has a verdict, and any line on passages."""
-    counts = (found.num_given_away, found.num_unsure, len(found.real_in_prompts))
-    new = _Result(datetime.now(UTC).date(), found.line + passages, found.is_clean, *counts, verdict)
+def record_identifier_test(state_dir: Path, digest: str, found: Recitation) -> None:
+    """Add a result to those of the weights with this SHA-256."""
+    counts = (found.num_given_away, found.num_unsure, 0)
+    new = _Result(datetime.now(UTC).date(), found.line, found.verdict is Verdict.CLEARED, *counts, found.verdict)
     earlier = [one for one in _results_of(state_dir, digest) if one != new]
     write_durably(_path_for(state_dir, digest), _RESULTS.dump_json([*earlier, new]))
 
@@ -64,7 +63,7 @@ def identifier_test_lines(state_dir: Path, digest: str) -> list[str]:
         return [f"warning: this site has no identifier test of this adapter. {_AUDIT_FIRST}"]
     audits = [one for one in results if one.verdict]
     latest = (audits or results)[-1]
-    level = "note" if latest.is_clean and latest.verdict in (Verdict.PASSED, Verdict.TOO_SMALL) else "warning"
+    level = "note" if latest.is_clean and latest.verdict in _PASSES else "warning"
     return [
         f"{level}: {latest.text} {_OTHER_SITES if audits else _AUDIT_FIRST}",
         *(f"warning: a test with other options or data found more; {one.text}" for one in _beyond(latest, results)),

@@ -45,6 +45,7 @@ class Order:
     title: str
     given: Export | None  # None: the latest adapter that the site received
     detectors: Detectors
+    compares: bool = True  # the splits; otherwise only the identifiers are asked for
 
 
 @dataclass(frozen=True)
@@ -61,30 +62,19 @@ class Audit:
         """The number of trained records that the data no longer holds as they were."""
         return max(each.num_missing if each else 0 for each in (self.recitation, self.measured))
 
-    @property
-    def repeats_passages(self) -> bool:
-        """Whether passages about persons have a part in a verdict against the adapter."""
-        found = self.findings
-        return found.verdict in (Verdict.LEAKS, Verdict.REVIEW) and bool(found.verbatim and found.verbatim[0].rare)
-
-    @property
-    def lacks_only_membership(self) -> bool:
-        """Whether the identifier test has passed, and only membership inference keeps the adapter from passing."""
-        is_membership = self.findings.verdict in (Verdict.LEAKS, Verdict.TOO_SMALL) and not self.repeats_passages
-        return is_membership and self.recitation is not None and self.recitation.is_clean
-
     @cached_property
-    def findings(self) -> Findings:
-        """The comparison of the splits, with the worst verdict of all tests."""
+    def comparison(self) -> Findings:
+        """The comparison of the splits, by membership inference and by passages."""
         measured = self.measured
-        found = findings_of(measured.counts(), measured.verbatim) if measured else Findings(Verdict.TOO_SMALL, 0, 0, {})
-        asked = self.recitation or Recitation()
-        applies = {
-            Verdict.RECITES: asked.num_given_away,
-            Verdict.REVIEW: asked.num_unsure,
-            Verdict.INCOMPLETE: self.num_missing or not asked.is_complete,
-        }
-        return replace(found, verdict=next(each for each in Verdict if each is found.verdict or applies.get(each)))
+        return findings_of(measured.counts(), measured.verbatim) if measured else Findings(Verdict.TOO_SMALL, 0, 0, {})
+
+    @property
+    def findings(self) -> Findings:
+        """The comparison with the audit's verdict. For a model that writes text, only the identifiers decide it."""
+        if self.recitation:
+            return replace(self.comparison, verdict=self.recitation.verdict)
+        is_incomplete = self.num_missing and self.comparison.verdict is not Verdict.LEAKS
+        return replace(self.comparison, verdict=Verdict.INCOMPLETE) if is_incomplete else self.comparison
 
 
 async def measure_at_site(
@@ -110,7 +100,7 @@ async def measure_at_site(
             if task_spec(past.federation.load.order.task).writes_text:
                 request = AskIdentifiers(located, str(state_dir / RECITATION_FILE), detectors=order.detectors)
                 found = replace(found, recitation=await ask_identifiers(trainer, request, order.title, on_progress))
-            elif read_rule(state_dir).changed_digest:
+            if not order.compares or (found.recitation is None and read_rule(state_dir).changed_digest):
                 return found
             path = Path(scratch, MEASUREMENTS_FILE)
             try:

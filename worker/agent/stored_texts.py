@@ -12,7 +12,12 @@ from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably
 from raflora.common.system.file_stamp import FileStamp, file_stamp_of
 from raflora.worker.config import DataConfig
-from raflora.worker.deidentification.private_folder import forget_opt_outs, private_folders_in, texts_in_folder
+from raflora.worker.deidentification.private_folder import (
+    SITE_PAGE_FILE,
+    forget_opt_outs,
+    private_folders_in,
+    texts_in_folder,
+)
 from raflora.worker.readers.reading import file_of
 from raflora.worker.split_rule import PENDING_FOLDER, PREPARED_FOLDER
 from raflora.worker.trainer_protocol import REPLAY_FILE
@@ -24,7 +29,7 @@ RECITATION_FILE = "recitation.json"  # deleted as soon as it is read
 RECITED_FILE = "recited-identifiers.json"  # with the questions and the answers
 _PRIVATE_FOLDERS_FILE = "private-folders.json"  # those of `raflora deidentify` beside any data that this site has had
 _REPORTS = (PAGE_FILE, MEASUREMENTS_FILE, EXPOSED_FILE, RECITATION_FILE, RECITED_FILE)
-_COPIES = (PREPARED_FOLDER, PENDING_FOLDER, *_REPORTS, REPLAY_FILE)
+_COPIES = (PREPARED_FOLDER, PENDING_FOLDER, *_REPORTS, REPLAY_FILE, SITE_PAGE_FILE)
 
 log = structlog.get_logger()
 

@@ -67,6 +67,8 @@ from raflora.worker.readers.spool import spooled
 from raflora.worker.split_rule import SplitRule, Use
 
 Example: TypeAlias = Mapping[str, Any]  # the input of the task's collator
+# Returns other cells for the records, which may wait in this folder, and the lines that tell the site what it did.
+Rewrite: TypeAlias = Callable[[SiteSplit, Path | None], tuple[SiteSplit, tuple[str, ...]]]
 KEEP_BYTES = 1 << 30  # cache size for lazily prepared examples
 MAX_PREFETCHED = 64  # examples that are prepared ahead of their use
 _PREFETCH_THREADS = 4
@@ -75,6 +77,16 @@ _READ_BESIDE = {
     "label_column": ("text_column", "image_column", "feature_column"),
     "rejected_column": ("chosen_column",),
 }
+
+
+@dataclass(frozen=True)
+class Reading:
+    """What the federation decides about how a site's records are read."""
+
+    task: str
+    labels: tuple[str, ...]
+    seed: int
+    is_independent: bool  # as in `load_data`
 
 
 @dataclass(frozen=True)
@@ -165,6 +177,7 @@ class LocalData:
     opt_outs: str = ""  # their count in words; empty without `data.opt_out`
     split: SiteSplit = field(default_factory=SiteSplit, compare=False)  # the records behind `train` and `test`
     notes: tuple[str, ...] = ()  # of both splits, as in PreparedExamples
+    identifiers: tuple[str, ...] = ()  # what was replaced and kept, in lines that hold no value
     shown: tuple[tuple[str, bool], ...] = ()  # as in PreparedExamples
     store: ExampleStore | None = field(default=None, compare=False)  # None: the examples are in memory
     references: References = field(default_factory=References)
@@ -274,43 +287,63 @@ def load_data(
     is_independent: bool = False,
     history: SiteHistory | None = None,
     store: ExampleStore | None = None,
+    rewrite: Rewrite | None = None,
 ) -> LocalData:
     """Read and prepare all data. Without `config.test`, a test split is held out by the rule in the site's `history`.
 
     Without `config.train`, the training split is empty. With the federation's `task` and `labels`, the columns are
     checked as when a site joins. With `is_independent`, as a privacy budget needs it, no person's records affect how
-    another's are read or split. With a `store`, records and examples wait on disk. Raises DataError for the first
-    unusable row.
+    another's are read or split. With a `store`, records and examples wait on disk. `rewrite` changes the records
+    once they are split. Raises DataError for the first unusable row.
     """
-    if not config.train and config.test is None:
-        raise DataError("data.train and data.test: neither is set, so there is nothing to train or evaluate on")
-    history = history or SiteHistory()
-    nothing = Table(task, labels, (), config)
     if isinstance(preparation, StreamsExamples):
         preparation.store = store
-    read = partial(_read, table=nothing, history=history, seed=seed, offline=offline, is_independent=is_independent)
-    split_as_before = partial(
-        _legacy_split, given=_fingerprinter(preparation), seed=seed, is_independent=is_independent
+    nothing = Table(task, labels, (), config)
+    reading = Reading(task, tuple(labels), seed, is_independent)
+    split, opt_outs, notes = load_split(
+        config, preparation, reading, history or SiteHistory(), offline=offline, store=store
     )
-    sources = sources_of(config, task, history.rule)
-
-    train, test = (read(source, store) for source in sources)
-    _check_splits(*sources)
-    # From here on, a record is a KeyedRow, which has its person and its digests.
-    split = split_records(train, test, history, split_as_before, has_budget=is_independent)
-    given = _known_fingerprints(split) if _has_keys_as_fingerprints(nothing) else _fingerprinter(preparation)
-    if split.train:
-        warn_overlap(*split.rows, config, given, has_classes=nothing.has_classes or not task)
-    replaced = warn_replaced_after_training(split, history, sources[0])
-    trained, tested, opt_outs = without_opt_outs(*split.rows, config, has_budget=is_independent)
-    data = _prepared(split.only([*trained, *tested]), nothing, preparation, given)
-    data = replace(data, opt_outs=opt_outs, notes=data.notes + replaced)
+    split, identifiers = rewrite(split, store.folder if store else None) if rewrite else (split, ())
+    data = _prepared(split, nothing, preparation, _fingerprinter_for(split, nothing, preparation))
+    data = replace(data, opt_outs=opt_outs, notes=data.notes + notes, identifiers=identifiers)
     if is_independent and data.preprocessing and data.preprocessing.image_range and config.image_range is None:
         raise DataError(
             "data.image_range: with a range that is measured, one image changes all others, which no noise covers; set "
             "it to the range of your modality, such as [-1000, 1000] for CT"
         )
     return data
+
+
+def load_split(
+    config: DataConfig,
+    preparation: ExamplePreparer | None,
+    reading: Reading,
+    history: SiteHistory,
+    *,
+    offline: bool,
+    store: ExampleStore | None = None,
+) -> tuple[SiteSplit, str, tuple[str, ...]]:
+    """Return the records that `load_data` prepares, the count of the opt-outs, and any notes. Raises DataError."""
+    if not config.train and config.test is None:
+        raise DataError("data.train and data.test: neither is set, so there is nothing to train or evaluate on")
+    nothing = Table(reading.task, reading.labels, (), config)
+    has_budget = reading.is_independent
+    read = partial(_read, table=nothing, history=history, seed=reading.seed, offline=offline, is_independent=has_budget)
+    split_as_before = partial(
+        _legacy_split, given=_fingerprinter(preparation), seed=reading.seed, is_independent=has_budget
+    )
+    sources = sources_of(config, reading.task, history.rule)
+
+    train, test = (read(source, store) for source in sources)
+    _check_splits(*sources)
+    # From here on, a record is a KeyedRow, which has its person and its digests.
+    split = split_records(train, test, history, split_as_before, has_budget=has_budget)
+    if split.train:
+        given = _fingerprinter_for(split, nothing, preparation)
+        warn_overlap(*split.rows, config, given, has_classes=nothing.has_classes or not reading.task)
+    replaced = warn_replaced_after_training(split, history, sources[0])
+    trained, tested, opt_outs = without_opt_outs(*split.rows, config, has_budget=has_budget)
+    return split.only([*trained, *tested]), opt_outs, replaced
 
 
 def _read(
@@ -378,13 +411,14 @@ def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, give
     )
 
 
-def _fingerprinter(preparation: ExamplePreparer) -> Fingerprinter:
+def _fingerprinter(preparation: ExamplePreparer | None) -> Fingerprinter:
     return preparation.given if isinstance(preparation, SupportsFingerprints) else lambda rows: [None] * len(rows)
 
 
-def _has_keys_as_fingerprints(table: Table) -> bool:
+def _fingerprinter_for(split: SiteSplit, table: Table, preparation: ExamplePreparer | None) -> Fingerprinter:
     """A language model's fingerprints are the digests of `keyed_rows`, except that they include a prompt template."""
-    return table.task == CAUSAL_LM and table.config.prompt_template == DataConfig().prompt_template
+    has_keys = table.task == CAUSAL_LM and table.config.prompt_template == DataConfig().prompt_template
+    return _known_fingerprints(split) if has_keys else _fingerprinter(preparation)
 
 
 def _known_fingerprints(split: SiteSplit) -> Fingerprinter:

@@ -45,8 +45,8 @@ from raflora.worker.split_rule import (
 _STAMP_FILE = "stamp.json"
 _CONTENTS_FILE = "contents.json"
 _SIDES = ("train", "test")
-_LIBRARIES = ("transformers", "tokenizers", "trl", "jinja2")
-_CODE = ("common", "worker/data", "worker/readers", "worker/trainer/tasks")
+_LIBRARIES = ("transformers", "tokenizers", "trl", "jinja2", "faker")
+_CODE = ("common", "worker/data", "worker/deidentification", "worker/readers", "worker/trainer/tasks")
 _MAX_HASHED_BYTES = 4 << 20  # a larger file is known by its size, inode and times
 
 log = structlog.get_logger()
@@ -69,6 +69,7 @@ class _Contents:
     preprocessing: Preprocessing | None
     opt_outs: str
     notes: tuple[str, ...]
+    identifiers: tuple[str, ...]
     shown: tuple[tuple[str, bool], ...]
     references: References
     prompt_defaults: PromptDefaults | None
@@ -91,6 +92,17 @@ def key_of(settings: object, files: Iterable[Path]) -> str:
     return total.hexdigest()
 
 
+@contextmanager
+def preparing_alone(state_dir: Path) -> Iterator[None]:
+    """Let one process of a group prepare while the others wait. The agent limits the time of a load."""
+    descriptor = os.open(state_dir / PREPARED_LOCK, os.O_RDWR | os.O_CREAT, 0o600)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
+
+
 class PreparedCopy:
     """The copy for one key. A folder holds one copy, so preparing another deletes it."""
 
@@ -103,7 +115,7 @@ class PreparedCopy:
 
     def load(self, prepare: Callable[[], LocalData], rule: SplitRule, *, needs_test_rows: bool) -> LocalData:
         """Open the copy, which `prepare` first builds unless it is current, and log what that logged."""
-        with self._locked():
+        with preparing_alone(self._state_dir):
             if self._current_stamp():
                 with suppress(OSError, ValueError, LookupError):  # a damaged copy is built again
                     return self._open(rule)
@@ -111,7 +123,7 @@ class PreparedCopy:
             self.folder.mkdir(0o700)
             try:
                 stamp = _Stamp(self.key, self._used_digest())
-                with _recorded_logs() as events:
+                with recorded_logs() as events:
                     self._write(prepare(), events, needs_test_rows=needs_test_rows)
                 self._write_stamp(stamp)
             except BaseException:
@@ -130,19 +142,9 @@ class PreparedCopy:
         stamp = self._current_stamp()
         if stamp is None or use not in stamp.noted:
             note()
-            with self._locked(), suppress(OSError, ValueError):
+            with preparing_alone(self._state_dir), suppress(OSError, ValueError):
                 if stamp and stamp == self._read_stamp():
                     self._write_stamp(_Stamp(self.key, self._used_digest(), stamp.noted | {use}))
-
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        """Let one process of a group build the copy while the others wait. The agent limits the time of a load."""
-        descriptor = os.open(self._state_dir / PREPARED_LOCK, os.O_RDWR | os.O_CREAT, 0o600)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
-            yield
-        finally:
-            os.close(descriptor)
 
     def _current_stamp(self) -> _Stamp | None:
         with suppress(OSError, ValueError):
@@ -211,7 +213,7 @@ def _restored(stored: Mapping[str, Any]) -> KeyedRow:
 
 
 @contextmanager
-def _recorded_logs() -> Iterator[list[Mapping[str, Any]]]:
+def recorded_logs() -> Iterator[list[Mapping[str, Any]]]:
     """Hold back the log events of all levels, because every later start must give the same warnings."""
     events: list[Mapping[str, Any]] = []
 

@@ -38,12 +38,12 @@ class Classifier(Protocol):
 class PredictionCache:
     """The united predictions of some classifiers."""
 
-    def __init__(self, path: Path, secret: bytes, classifiers: Sequence[Classifier]) -> None:
-        """Open or create the file. Raises ConfigError."""
+    def __init__(self, path: Path | None, secret: bytes, classifiers: Sequence[Classifier]) -> None:
+        """Open or create the file. Without a path, the predictions stay in memory. Raises ConfigError."""
         self._path = path
         self._secret = secret
         self._classifiers = classifiers
-        self._database = sqlite3.connect(path if classifiers else ":memory:")
+        self._database = sqlite3.connect(path if path and classifiers else ":memory:")
         try:
             self._database.execute("CREATE TABLE IF NOT EXISTS predictions (key BLOB PRIMARY KEY, found TEXT)")
         except sqlite3.Error as error:

@@ -3,7 +3,7 @@
     clean.jsonl.private/originals    JSON Lines: a header, and then the identifiers of each record of clean.jsonl
     clean.jsonl.private/review.html  the page, which shows some of them
     clean.jsonl.private/predictions  prediction_cache.py; it holds no text
-    clean.jsonl.private/kept         the values of --keep, one per line as `key_of` gives them
+    clean.jsonl.private/kept         the values of --keep and the organization's, one per line as `key_of` gives them
     clean.jsonl.private/opt-outs     the digest of the list of opt-outs that was last applied
 
 No name has a table's ending, so none is ever read as training data.
@@ -29,6 +29,7 @@ from raflora.worker.readers.source_digest import content_digest
 
 ORIGINALS_FILE = "originals"
 PAGE_FILE = "review.html"
+SITE_PAGE_FILE = "identifiers.html"  # the page of the worker's own replacement, in its state folder
 PREDICTIONS_FILE = "predictions"
 SECRET_FILE = "raflora-deidentify.secret"  # noqa: S105
 _KEPT_FILE = "kept"
@@ -158,7 +159,7 @@ def read_secret(path: Path) -> bytes:
     with suppress(ValueError):
         if len(secret := bytes.fromhex(path.read_text())) == _SECRET_BYTES:
             return secret
-    raise ConfigError(f"{path}: is no secret of `raflora deidentify`, which has 64 hexadecimal digits; restore it")
+    raise ConfigError(f"{path}: is no secret for replacing identifiers, which has 64 hexadecimal digits; restore it")
 
 
 def create_secret(path: Path) -> None:

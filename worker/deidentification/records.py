@@ -5,12 +5,16 @@ A replacement depends on the secret and on the record's scope: its person, or el
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from enum import IntEnum
+from functools import cached_property
+from typing import Any, NamedTuple
 
 from raflora.worker.data.columns.checks import Table
 from raflora.worker.data.groups import written_groups_of
 from raflora.worker.data.hold_out import text_fingerprint
+from raflora.worker.data.records.turns import ASSISTANT, SYSTEM, in_standard_form, turns_in
 from raflora.worker.data.site.record_keys import KeyedRow, keyed_rows
 from raflora.worker.deidentification.columns import LABEL_KEYS, Columns
 from raflora.worker.deidentification.detection import Search, find_identifiers, kind_by_form
@@ -18,15 +22,35 @@ from raflora.worker.deidentification.document import Document, document_of, plai
 from raflora.worker.deidentification.field_names import kind_of_field, kind_of_value
 from raflora.worker.deidentification.findings import Detector, Edit, Finding, Kind, edited
 from raflora.worker.deidentification.labels import Prediction
+from raflora.worker.deidentification.lexicon import lexicon_of
 from raflora.worker.deidentification.offsets import moved_labels, span_columns
 from raflora.worker.deidentification.record_texts import Text, texts_in, with_texts
 from raflora.worker.deidentification.surrogates import Surrogates
+from raflora.worker.deidentification.suspects import short_numbers
+from raflora.worker.readers.decoding import decoded
 from raflora.worker.readers.person_ids import canonical_id, names_persons
-from raflora.worker.readers.rows import Row, is_null
+from raflora.worker.readers.rows import DataError, Row, is_null
 
 Value = tuple[str, Kind]
 _CLASS_NAME = re.compile("[a-z_]+|[A-Z_]+")
 _NO_INPUT = (b"", text_fingerprint(""))
+
+
+class Side(IntEnum):
+    """Who says a text, in the order in which a model reads a record's columns."""
+
+    PERSON = 0  # also a tool's result, and any further column
+    NARRATOR = 1  # of a plain text
+    ORGANIZATION = 2
+
+
+class Turn(NamedTuple):
+    """A text's place in its record's conversation. Turns sort in the order in which a model reads them."""
+
+    column: Side
+    number: int
+    side: Side
+    role: str  # of a message, or else the text's column and keys
 
 
 @dataclass(frozen=True)
@@ -45,17 +69,49 @@ class OpenedRecord:
         """The ID as the worker's split knows it."""
         return canonical_id(self.written_id) if self.written_id else None
 
+    @property
+    def has_person_id(self) -> bool:
+        """Whether the record's ID is a person's, and not a visit's or a conversation's."""
+        config = self.columns.config
+        is_named = names_persons(config.group_column or "") or config.group_column in self.columns.named
+        return bool(self.written_id and (is_named if config.groups_are_persons is None else config.groups_are_persons))
+
+    @cached_property
+    def turns(self) -> list[Turn]:
+        """The turn of each of the document's texts."""
+        roles = {column: _roles_in(cell) for column, cell in self.cells.items()}
+        return [self._turn_of(text, roles[str(text.place[0])]) for text in self.document.texts]
+
+    def turn_at(self, position: int) -> Turn:
+        """Return the turn of a position in the document."""
+        return self.turns[self.document.index_at(position)]
+
     def findings(self, search: Search, predictions: Sequence[Prediction], known: Sequence[Value] = ()) -> list[Finding]:
         """Return the identifiers in the document. `known` are those of the person's records."""
         column = self.columns.config.group_column or ""
         is_personal = names_persons(column) or column in self.columns.named
         own = [(self.written_id, kind_by_form(self.written_id))] if self.written_id and is_personal else []
         predictions = [each for each in predictions if not self._is_in_label(each.end - 1)]
-        return find_identifiers(self.document, search, predictions, [*known, *own], self._fields())
+        numbers = short_numbers(self.document.content, lexicon_of(search.locale))
+        said = [each for each in numbers if self.turn_at(each.start).side is not Side.PERSON]
+        return find_identifiers(self.document, search, predictions, [*known, *own], [*self._fields(), *said])
 
     def values(self, findings: Sequence[Finding]) -> list[Value]:
         """Return what the document holds in these places."""
         return [(self.document.content[each.start : each.end], each.kind) for each in findings]
+
+    def _turn_of(self, text: Text, roles: Mapping[int | None, str]) -> Turn:
+        config = self.columns.config
+        name = text.place[0]
+        answers = (config.response_column, config.reasoning_column, config.chosen_column, config.rejected_column)
+        is_whole = name in (config.chosen_column, config.rejected_column) and config.prompt_column not in self.cells
+        column = Side.ORGANIZATION if name in answers or text.name in answers else Side.PERSON
+        if name == config.messages_column or (not roles and (name == config.text_column or is_whole)):
+            column = Side.NARRATOR
+        number = None if None in roles else next((part for part in text.place if isinstance(part, int)), 0)
+        if not (role := roles.get(number, SYSTEM if name == SYSTEM else "")):
+            return Turn(column, 0, column, text.name)
+        return Turn(column, number or 0, Side.ORGANIZATION if role in (ASSISTANT, SYSTEM) else Side.PERSON, role)
 
     def _is_in_label(self, position: int) -> bool:
         """Return whether a position is in a class name inside an object, as in {"intent": "bookflight"}."""
@@ -82,10 +138,17 @@ class ReplacedRecord:
     replacements: Sequence[tuple[Finding, str]] = ()
     scope: bytes = b""
 
+    @property
+    def findings(self) -> list[Finding]:
+        """The findings that were replaced."""
+        return [finding for finding, _ in self.replacements]
+
 
 def opened(row: Row, columns: Columns) -> OpenedRecord:
-    """Collect a record's texts. Raises DataError if it has labels that a replacement would break."""
-    spans = span_columns(row, columns.config)
+    """Collect a record's texts."""
+    spans = []
+    with suppress(DataError):  # offsets that cannot be moved are the caller's to refuse
+        spans = span_columns(row, columns.config)
     cells = {name: cell for name, cell in row.values.items() if name not in columns.kept and name not in spans}
     texts = texts_in(cells)
     searched = [text for text in texts if text.name not in columns.kept]
@@ -94,12 +157,19 @@ def opened(row: Row, columns: Columns) -> OpenedRecord:
 
 
 def replaced(
-    record: OpenedRecord, findings: Sequence[Finding], known: Sequence[Value], secret: bytes, locale: str
+    record: OpenedRecord,
+    findings: Sequence[Finding],
+    known: Sequence[Value],
+    secret: bytes,
+    locale: str,
+    *,
+    is_day_first: bool | None = None,
 ) -> ReplacedRecord:
     """Replace the findings. `known` are the identifiers of all of the person's records. Raises DataError."""
 
     def within(scope: bytes, values: Sequence[Value]) -> ReplacedRecord:
-        return replace(_with_surrogates(record, findings, Surrogates(secret, scope, values, locale)), scope=scope)
+        surrogates = Surrogates(secret, scope, values, locale, is_day_first=is_day_first)
+        return replace(_with_surrogates(record, findings, surrogates), scope=scope)
 
     if not findings:
         return ReplacedRecord(record.row.values)
@@ -114,6 +184,13 @@ def replaced(
     if keys.answer and _keyed(replace(record.row, values=found.cells), record.columns).given == keys.given:
         return within(keys.given + keys.answer, values)
     return found
+
+
+def _roles_in(cell: Any) -> dict[int | None, str]:
+    """Return the roles of a cell's messages by their indices. A cell that is itself a message has the index None."""
+    turns = turns_in(cell)
+    roles = [str(in_standard_form(turn).get("role", "")) for turn in turns]
+    return {None: roles[0]} if turns == [decoded(cell)] else dict(enumerate(roles))
 
 
 def _keyed(row: Row, columns: Columns) -> KeyedRow:

@@ -13,6 +13,10 @@ WITHOUT_CLASSIFIER = (
     "No classifier was used. The patterns miss a name unless it is listed, follows a title or begins with a common "
     "first name, and they miss most user names, passwords and addresses without a house number."
 )
+UNCLEAR_IN_A_FILE = (
+    "{count:,} replaced value(s) may be your organization's; the page lists them. The worker does not teach their "
+    "replacements, but a custom training script would."
+)
 
 
 @dataclass(frozen=True)
@@ -30,6 +34,8 @@ class Report:
     records: int
     changed_records: int
     replaced: Mapping[Kind, int]
+    kept: Mapping[Kind, int]  # the organization's distinct values
+    unclear: int  # distinct replaced values that may be the organization's
     found_by: Mapping[Detector, int]
     classifiers: Sequence[str]
     searched_columns: Sequence[str]
@@ -43,9 +49,19 @@ class Report:
         yield "searched", ", ".join(self.searched_columns) or "no column"
         if self.kept_columns:
             yield "unchanged", ", ".join(f"{name} ({what})" for name, what in self.kept_columns.items())
-        names = {Detector.SITE: "columns and lists", Detector.PATTERN: "patterns", Detector.REPEAT: "repetition"}
-        names[Detector.CLASSIFIER] = " and ".join(self.classifiers)
-        counts = (f"{names[each]} {self.found_by.get(each, 0):,}" for each in Detector if names[each])
-        yield "found by", ", ".join(counts)
+        yield "found by", found_by_in_words(self.found_by, self.classifiers)
         scope = f"the records of one {self.group_column}" if self.group_column else "a record and its copies"
         yield "consistent", f"a value has one replacement within {scope}, and another elsewhere"
+
+
+def found_by_in_words(counts: Mapping[Detector, int], classifiers: Sequence[str]) -> str:
+    """Say how many identifiers each detector has found."""
+    names = {Detector.SITE: "columns and lists", Detector.PATTERN: "patterns", Detector.REPEAT: "repetition"}
+    names[Detector.CLASSIFIER] = " and ".join(classifiers)
+    return ", ".join(f"{names[each]} {counts.get(each, 0):,}" for each in Detector if names[each])
+
+
+def kinds_in_words(counts: Mapping[Kind, int]) -> str:
+    """List the counts, beginning with the largest."""
+    ranked = sorted(counts.items(), key=lambda each: -each[1])
+    return ", ".join(f"{kind.plural}: {count:,}" for kind, count in ranked if count)

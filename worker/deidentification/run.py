@@ -1,4 +1,4 @@
-"""A run from file to file, in three passes: check the records, search them, and write them.
+"""A run of `raflora deidentify`, from file to file.
 
 Nothing is written before the check has passed, and the result appears only when it is complete.
 """
@@ -18,6 +18,7 @@ from raflora.common.errors import ConfigError
 from raflora.common.system.durable import durable_file, sweep_parts, write_durably
 from raflora.common.version import software_version
 from raflora.worker.data.columns.checks import setting
+from raflora.worker.data.groups import written_groups_of
 from raflora.worker.data.source import Layout
 from raflora.worker.deidentification import private_folder
 from raflora.worker.deidentification.columns import Columns, kept_with_identifiers
@@ -25,21 +26,20 @@ from raflora.worker.deidentification.detection import Search
 from raflora.worker.deidentification.field_names import kind_of_field
 from raflora.worker.deidentification.findings import Kind
 from raflora.worker.deidentification.input_records import InputRecords, check_media, line_of
-from raflora.worker.deidentification.labels import Prediction
 from raflora.worker.deidentification.offsets import span_columns
-from raflora.worker.deidentification.page import page_of
+from raflora.worker.deidentification.page import Guide, page_of
+from raflora.worker.deidentification.phrases import key_of
 from raflora.worker.deidentification.prediction_cache import Classifier, PredictionCache
 from raflora.worker.deidentification.private_folder import Original, RecordOriginals
-from raflora.worker.deidentification.records import OpenedRecord, ReplacedRecord, opened, replaced
-from raflora.worker.deidentification.report import WITHOUT_CLASSIFIER, Report
+from raflora.worker.deidentification.records import OpenedRecord, ReplacedRecord
+from raflora.worker.deidentification.replacing import Replacer
+from raflora.worker.deidentification.report import UNCLEAR_IN_A_FILE, WITHOUT_CLASSIFIER, Report
 from raflora.worker.deidentification.tally import Tally
 from raflora.worker.readers.folders import root_of
-from raflora.worker.readers.rows import Row, replace_surrogates
+from raflora.worker.readers.rows import Row
 from raflora.worker.readers.seal import is_sealed, seal_of
 
 Track: TypeAlias = Callable[[Iterable[Row], str, int | None], Iterable[Row]]  # shows a pass, by its name and length
-_BATCH_CHARACTERS = 50_000  # which are classified and stored together; an interruption loses at most these
-_BATCH_RECORDS = 256  # since a record with little text can hold an embedded image
 
 
 @dataclass(frozen=True)
@@ -51,6 +51,7 @@ class Job:
     secret_file: Path
     search: Search = field(default_factory=Search)
     notes: Sequence[str] = ()  # for the report
+    is_independent: bool = False  # as in Replacer
 
 
 @dataclass(frozen=True)
@@ -96,24 +97,27 @@ def deidentify(job: Job, checked: Checked, classifiers: Sequence[Classifier], tr
             closing(PredictionCache(folder / private_folder.PREDICTIONS_FILE, secret, classifiers))
         )
         tally = stack.enter_context(closing(Tally()))
-        has_persons = job.records.columns.config.has_groups
-        if classifiers or has_persons:
-            for record, predictions in _predicted(
-                job, track(job.records.rows(), "searching", checked.num_records), cache
-            ):
-                if record.person:
-                    tally.note_person(record.person, record.values(record.findings(job.search, predictions)))
+        replacer = Replacer(
+            lambda _: job.records.columns,
+            job.search,
+            secret,
+            lambda records: cache.predict([one.document.content for one in records]),
+            job.is_independent,
+        )
+        results = replacer.results(lambda doing: track(job.records.rows(), doing, checked.num_records), tally)
         with (
             durable_file(job.out, _mode_like(job.records.source.files)) as out,
             durable_file(folder / private_folder.ORIGINALS_FILE, 0o600) as originals,
         ):
-            records = _predicted(job, track(job.records.rows(), "replacing", checked.num_records), cache)
-            if _write(job, _results(job, records, tally, secret), out, originals) != checked.num_records:
+            num_written, digest = _write(job, results, out, originals)
+            if num_written != checked.num_records:
                 raise ConfigError(f"{job.records.source.name}: has changed while it was read; run the command again")
-        private_folder.write_kept(folder, list(job.search.kept.meanings))
+            out.write(seal_of(digest, is_independent=not tally.has_used_others))
+        private_folder.write_kept(
+            folder, [*job.search.kept.meanings, *(key_of(one.value.text) for one in tally.shared)]
+        )
         report = _report(job, checked, classifiers, tally, is_new_secret=is_new_secret)
-        page = replace_surrogates(page_of(report, tally.most_frequent(), tally.examples()))
-        write_durably(folder / private_folder.PAGE_FILE, page.encode(), 0o600)
+        write_durably(folder / private_folder.PAGE_FILE, page_of(tally, _guide(report)), 0o600)
         return report
 
 
@@ -164,55 +168,45 @@ def _mode_like(files: Iterable[Path]) -> int:
     return mode | 0o600
 
 
-def _predicted(
-    job: Job, rows: Iterable[Row], cache: PredictionCache
-) -> Iterator[tuple[OpenedRecord, list[Prediction]]]:
-    batch: list[OpenedRecord] = []
-    size = 0
-    for row in rows:
-        batch.append(opened(row, job.records.columns))
-        size += len(batch[-1].document.content) + 1
-        if size >= _BATCH_CHARACTERS or len(batch) == _BATCH_RECORDS:
-            yield from zip(batch, cache.predict([one.document.content for one in batch]), strict=True)
-            batch = []
-            size = 0
-    yield from zip(batch, cache.predict([one.document.content for one in batch]), strict=True)
-
-
-def _results(
-    job: Job, records: Iterable[tuple[OpenedRecord, list[Prediction]]], tally: Tally, secret: bytes
-) -> Iterator[tuple[OpenedRecord, ReplacedRecord]]:
-    for line, (record, predictions) in enumerate(records, start=1):
-        known = tally.values_of(record.person)
-        result = replaced(record, record.findings(job.search, predictions, known), known, secret, job.search.locale)
-        tally.add(line, record, result)
-        yield record, result
-
-
-def _write(job: Job, results: Iterable[tuple[OpenedRecord, ReplacedRecord]], out: BinaryIO, originals: BinaryIO) -> int:
-    """Write both files, and return the number of records."""
+def _write(
+    job: Job, results: Iterable[tuple[Row, OpenedRecord | None, ReplacedRecord]], out: BinaryIO, originals: BinaryIO
+) -> tuple[int, bytes]:
+    """Write both files, and return the number of records and the digest of what `out` holds."""
     columns = job.records.columns
     originals.write(private_folder.header_line(columns.config.group_column))
     total = hashlib.sha256()
     line = 0
-    for line, (record, result) in enumerate(results, start=1):
+    for line, (row, record, result) in enumerate(results, start=1):
         content = b"\n" * (line > 1) + line_of(result.cells, columns)
         total.update(content)
         out.write(content)
-        document = record.document
-        identifiers = tuple(
-            Original(
-                each.kind,
-                each.detector,
-                document.texts[document.index_at(each.start)].place,
-                document.content[each.start : each.end],
-                new,
-            )
-            for each, new in result.replacements
-        )
-        originals.write(RecordOriginals(line, record.written_id, identifiers).encoded())
-    out.write(seal_of(total.digest()))
-    return line
+        identifiers = tuple(_originals(record, result)) if record else ()
+        originals.write(RecordOriginals(line, written_groups_of([row], columns.config)[0], identifiers).encoded())
+    return line, total.digest()
+
+
+def _originals(record: OpenedRecord, result: ReplacedRecord) -> Iterator[Original]:
+    document = record.document
+    for each, new in result.replacements:
+        place = document.texts[document.index_at(each.start)].place
+        yield Original(each.kind, each.detector, place, document.content[each.start : each.end], new)
+
+
+def _guide(report: Report) -> Guide:
+    with_id = f", and with the original {report.group_column}, which is not trained" * bool(report.group_column)
+    return Guide(
+        source=report.source,
+        method=list(report.method()),
+        notes=report.notes,
+        keeping="run the command again with --keep FILE",
+        listing="run the command again with --list FILE",
+        places=[
+            (report.source, "The input, which is unchanged."),
+            (report.out, f"The records to train on, with whatever was missed{with_id}."),
+            (report.originals, "Each original value with its replacement. `raflora delete-texts` deletes it."),
+            (report.secret, "The secret that selects the replacements. Its holder can test a guess of an original."),
+        ],
+    )
 
 
 def _report(
@@ -224,6 +218,8 @@ def _report(
     notes = [*job.notes, *_notes(job.records, classifiers), *_notes_on_kept(columns, checked)]
     if checked.num_with_images:
         notes.append(f"The images of {checked.num_with_images:,} records and their file names were not searched.")
+    if tally.num_unclear:
+        notes.append(UNCLEAR_IN_A_FILE.format(count=tally.num_unclear))
     if num_alike:
         notes.append(
             f"{num_alike:,} records differ from another only in their identifiers (first: line {first}). They can be "
@@ -241,6 +237,8 @@ def _report(
         records=checked.num_records,
         changed_records=tally.num_changed,
         replaced={kind: tally.by_kind[kind] for kind in sorted(Kind, key=lambda kind: -tally.by_kind[kind])},
+        kept=dict(tally.kept_by_kind),
+        unclear=tally.num_unclear,
         found_by=dict(tally.by_detector),
         classifiers=[each.name for each in classifiers],
         searched_columns=[name for name in checked.names if name not in columns.kept],

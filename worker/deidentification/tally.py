@@ -1,4 +1,4 @@
-"""What a run remembers across records: each person's identifiers, and the counts and examples of its report.
+"""The counts, the lists and the examples of a run's report.
 
 The tables are in a temporary database without a name, so memory does not grow and nothing outlasts the process.
 """
@@ -10,30 +10,41 @@ from dataclasses import dataclass
 from hashlib import blake2b
 
 from raflora.worker.data.hold_out import text_fingerprint
-from raflora.worker.data.records.turns import in_standard_form, turns_in
-from raflora.worker.deidentification.findings import Detector, Edit, Finding, Kind, edited
-from raflora.worker.deidentification.phrases import key_of
-from raflora.worker.deidentification.record_texts import Text
-from raflora.worker.deidentification.records import OpenedRecord, ReplacedRecord, Value
+from raflora.worker.deidentification.comparison import SharedValue
+from raflora.worker.deidentification.detection import Search
+from raflora.worker.deidentification.evidence import mentions_in
+from raflora.worker.deidentification.findings import WORD, Detector, Edit, Finding, Kind, edited, folded
+from raflora.worker.deidentification.lexicon import lexicon_of
+from raflora.worker.deidentification.phrases import Words, key_of
+from raflora.worker.deidentification.records import OpenedRecord, ReplacedRecord
+from raflora.worker.deidentification.suspects import possible_names
 
-_MOST_PER_PERSON = 256  # values that are searched for in the person's other records
-_MOST_FREQUENT = 50
-_MOST_SINGLE = 15  # a value of one record is listed only so far down, since it is rarely one to keep
 _EXAMPLES_PER_KIND = 4
 _UNCHANGED_EXAMPLES = 8
+_AROUND = 50  # characters on each side of a listed value
 _TABLES = """
-    CREATE TABLE persons (person BLOB, value TEXT, kind TEXT, PRIMARY KEY (person, value, kind)) WITHOUT ROWID;
-    CREATE INDEX names_first ON persons (person, kind != 'name', value);
-    CREATE TABLE counts (kind TEXT, key TEXT, value TEXT, records INTEGER, PRIMARY KEY (kind, key)) WITHOUT ROWID;
+    CREATE TABLE listed (list TEXT, key TEXT, value TEXT, kind TEXT, passage TEXT, records INTEGER,
+        PRIMARY KEY (list, key)) WITHOUT ROWID;
     CREATE TABLE forms (form BLOB, scope BLOB, line INTEGER);
 """
+REPLACED, UNCLEAR, SUSPECTED = "replaced", "unclear", "suspected"  # the lists of values
+
+
+@dataclass(frozen=True)
+class Listed:
+    """A value in one of the lists."""
+
+    value: str
+    kind: str
+    passage: str  # around its first occurrence
+    num_records: int
 
 
 @dataclass(frozen=True)
 class Example:
     """A record for the page."""
 
-    line: int
+    where: str
     lines: Sequence[tuple[str, int, int]]  # each text's name, and its range in `content`
     content: str
     replacements: Sequence[tuple[Finding, str]]
@@ -46,43 +57,64 @@ class Tally:
         self._database = sqlite3.connect("")
         self._database.executescript(_TABLES)
         self._samples: dict[Kind | None, dict[bytes, Example]] = {}
+        self._lowercase = set[str]()  # words that are no names
+        self.num_records = 0
         self.num_changed = 0
         self.by_kind = Counter[Kind]()
         self.by_detector = Counter[Detector]()
+        self.shared: Sequence[SharedValue] = ()
+        self.has_used_others = False  # as in Comparison
 
-    def note_person(self, person: str, values: Sequence[Value]) -> None:
-        """Remember identifiers of a person."""
-        rows = [(_key(person), *value) for value in values]
-        self._database.executemany("INSERT OR IGNORE INTO persons VALUES (?, ?, ?)", rows)
+    @property
+    def kept_by_kind(self) -> Counter[Kind]:
+        """The numbers of the organization's values."""
+        return Counter(each.value.kind for each in self.shared)
 
-    def values_of(self, person: str | None) -> list[Value]:
-        """Return the identifiers of a person, names first."""
-        query = "SELECT value, kind FROM persons WHERE person = ? ORDER BY kind != 'name', value LIMIT ?"
-        rows = self._database.execute(query, (_key(person), _MOST_PER_PERSON)) if person else ()
-        return [(value, Kind(kind)) for value, kind in rows]
+    @property
+    def num_unclear(self) -> int:
+        """The number of replaced values that may be the organization's."""
+        return int(self._database.execute("SELECT COUNT(*) FROM listed WHERE list = ?", (UNCLEAR,)).fetchone()[0])
+
+    def note_searched(self, record: OpenedRecord, findings: Sequence[Finding], search: Search) -> None:
+        """Count a record of the first pass, and note what the detectors may have missed."""
+        self.num_records += 1
+        text = record.document.content
+        self._lowercase.update(folded(word) for word in set(WORD.findall(text)) if word.islower())
+        if names := list(possible_names(text, findings, lexicon_of(search.locale))):
+            kept = [Finding(start, end, Kind.NAME) for start, end, _ in search.kept.find(Words(text))]
+            names = list(possible_names(text, [*findings, *kept], lexicon_of(search.locale))) if kept else names
+            self._list(SUSPECTED, text, names)
+        if not findings:
+            self._sample(record, ReplacedRecord(record.row.values))
 
     def add(self, line: int, record: OpenedRecord, result: ReplacedRecord) -> None:
-        """Count a written record."""
-        findings = [finding for finding, _ in result.replacements]
-        self._sample(line, record, result)
-        if not findings:
+        """Count a record of the last pass."""
+        if not (findings := result.findings):
             return
+        text = record.document.content
+        self._sample(record, result)
         self.num_changed += 1
         self.by_kind.update(finding.kind for finding in findings)
         self.by_detector.update(finding.detector for finding in findings)
-        values = {(kind, key_of(value)): value for value, kind in record.values(findings)}
-        self._database.executemany(
-            "INSERT INTO counts VALUES (?, ?, ?, 1) ON CONFLICT (kind, key) DO UPDATE SET records = records + 1",
-            [(*key, value) for key, value in values.items()],
-        )
-        form = edited(record.document.content, [Edit(each.start, each.end, "\0") for each in findings])
+        self._list(REPLACED, text, findings)
+        mentions = mentions_in(record, findings)
+        unclear = {each.key for each in mentions if not (each.is_given or each.is_listed or each.is_theirs)}
+        self._list(UNCLEAR, text, [each for each in findings if key_of(text[each.start : each.end]) in unclear])
+        form = edited(text, [Edit(each.start, each.end, "\0") for each in findings])
         self._database.execute("INSERT INTO forms VALUES (?, ?, ?)", (text_fingerprint(form), result.scope, line))
 
-    def most_frequent(self) -> list[tuple[str, Kind, int]]:
-        """Return the values that were replaced in the most records."""
-        query = "SELECT value, kind, records FROM counts ORDER BY records DESC, kind, key LIMIT ?"
-        rows = enumerate(self._database.execute(query, (_MOST_FREQUENT,)))
-        return [(value, Kind(kind), count) for place, (value, kind, count) in rows if count > 1 or place < _MOST_SINGLE]
+    def listed(self, name: str, most: int = -1) -> list[Listed]:
+        """Return the values of a list, beginning with those of the most records."""
+        query = "SELECT value, kind, passage, records FROM listed WHERE list = ? ORDER BY records DESC, key LIMIT ?"
+        return [Listed(*row) for row in self._database.execute(query, (name, most))]
+
+    def suspects(self) -> list[Listed]:
+        """Return the possible names that were neither replaced nor kept, and whose words are never in lower case."""
+        query = """SELECT key, value, kind, passage, records FROM listed WHERE list = ?
+            AND key NOT IN (SELECT key FROM listed WHERE list = ?) ORDER BY records, key"""
+        known = self._lowercase.union(*(key_of(each.value.text).split() for each in self.shared))
+        rows = self._database.execute(query, (SUSPECTED, REPLACED))
+        return [Listed(*row) for key, *row in rows if known.isdisjoint(key.split())]
 
     def look_alikes(self) -> tuple[int, int]:
         """Return how many records differ from another only in their identifiers, and the first one's line."""
@@ -91,36 +123,32 @@ class Tally:
         return count or 0, first or 0
 
     def examples(self) -> list[Example]:
-        """Return a random few records with each kind, and a few without any, in the order of the file."""
-        by_line = {each.line: each for sample in self._samples.values() for each in sample.values()}
-        return [by_line[line] for line in sorted(by_line)]
+        """Return a random few records with each kind, and a few without any."""
+        return list({lot: each for sample in self._samples.values() for lot, each in sample.items()}.values())
 
     def close(self) -> None:
         """Delete the tables."""
         self._database.close()
 
-    def _sample(self, line: int, record: OpenedRecord, result: ReplacedRecord) -> None:
+    def _list(self, name: str, text: str, findings: Sequence[Finding]) -> None:
+        first = {key_of(text[each.start : each.end]): each for each in reversed(findings)}
+        self._database.executemany(
+            "INSERT INTO listed VALUES (?, ?, ?, ?, ?, 1) ON CONFLICT (list, key) DO UPDATE SET records = records + 1",
+            [
+                (name, key, text[one.start : one.end], one.kind, text[max(0, one.start - _AROUND) : one.end + _AROUND])
+                for key, one in first.items()
+            ],
+        )
+
+    def _sample(self, record: OpenedRecord, result: ReplacedRecord) -> None:
         document = record.document
         lot = blake2b(document.content.encode(), digest_size=8).digest()
-        kinds: set[Kind | None] = {finding.kind for finding, _ in result.replacements}
+        kinds: set[Kind | None] = {finding.kind for finding in result.findings}
+        self._samples.get(None, {}).pop(lot, None)  # another record may have revealed an identifier in it
         for kind in kinds or {None}:
             sample = self._samples.setdefault(kind, {})
             size = _EXAMPLES_PER_KIND if kind else _UNCHANGED_EXAMPLES
             if lot not in sample and (len(sample) < size or lot < max(sample)):
-                lines = [
-                    (_heading(record, text), *document.range_of(index)) for index, text in enumerate(document.texts)
-                ]
-                sample[lot] = Example(line, lines, document.content, result.replacements)
+                lines = [(turn.role, *document.range_of(index)) for index, turn in enumerate(record.turns)]
+                sample[lot] = Example(record.row.where, lines, document.content, result.replacements)
                 self._samples[kind] = dict(sorted(sample.items())[:size])
-
-
-def _heading(record: OpenedRecord, text: Text) -> str:
-    """Return the role of a message's content, or else the text's column and keys."""
-    match text.place:
-        case (str(column), int(index), "content" | "value") if turns := turns_in(record.cells[column]):
-            return str(in_standard_form(turns[index]).get("role", text.name))
-    return text.name
-
-
-def _key(person: str) -> bytes:
-    return person.encode(errors="surrogatepass")

@@ -65,6 +65,7 @@ class Row:
     where: str  # "train.csv, line 7"
     folder: Path  # the base of relative paths in the record
     values: Mapping[str, Any]
+    withheld: tuple[tuple[str, str], ...] = ()  # values with their kinds, which a model may only learn to copy
 
     def __getitem__(self, column: str) -> Any:
         """Return the value in a column. Raises DataError if the cell is empty or the column does not exist."""

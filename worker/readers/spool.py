@@ -26,7 +26,7 @@ def spooled(rows: Iterable[Row], folder: Path | None) -> list[Row]:
         spool = _Spool(folder) if folder else None
     except OSError:
         spool = None
-    return [Row(row.where, row.folder, spool.add(row.values)) for row in rows] if spool else list(rows)
+    return [Row(row.where, row.folder, spool.add(row.values), row.withheld) for row in rows] if spool else list(rows)
 
 
 class _Spool:

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from os.path import isfile
 from pathlib import Path
@@ -13,9 +13,9 @@ from raflora.common.errors import TooBusy
 from raflora.common.tasks import Input, task_spec
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.data.data_warnings import warn_unread_parts
-from raflora.worker.data.loading import LocalData, load_data, sources_of
-from raflora.worker.data.prepared_copy import PreparedCopy, key_of
-from raflora.worker.data.site.splitting import SiteHistory
+from raflora.worker.data.loading import LocalData, Reading, load_data, load_split, sources_of
+from raflora.worker.data.prepared_copy import PreparedCopy, key_of, preparing_alone, recorded_logs
+from raflora.worker.data.site.splitting import SiteHistory, SiteSplit
 from raflora.worker.data.site_records import SiteRecords, history_of, open_records
 from raflora.worker.data.source import Source
 from raflora.worker.readers.reading import file_of
@@ -23,20 +23,46 @@ from raflora.worker.readers.rows import DataError
 from raflora.worker.split_rule import PREPARED_FOLDER, discard_pending, discard_prepared
 from raflora.worker.trainer.legacy_labels import read_with_legacy_labels
 from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.out_of_memory import free_memory
+from raflora.worker.trainer.site_identifiers import SiteIdentifiers
 from raflora.worker.trainer.tasks.task import Preparation
 from raflora.worker.trainer_protocol import Load
 
 log = structlog.get_logger()
 
 
-@dataclass(frozen=True)
-class Reading:
-    """What the federation decides about how a site's records are read."""
+def search_before_loading(config: WorkerConfig, request: Load) -> None:
+    """Let the classifiers search new data while the device is still empty. Raises DataError."""
+    identifiers = identifiers_of(config, request)
+    if identifiers.needs_search:
+        identifiers.inputs()  # creates the secret, which takes the lock too
+        with preparing_alone(config.state_dir), recorded_logs():
+            if identifiers.needs_search:
+                identifiers.rewrite(records_of(identifiers), config.state_dir)
+        free_memory()
 
-    task: str
-    labels: tuple[str, ...]
-    seed: int
-    is_independent: bool  # as in `load_data`
+
+def identifiers_of(config: WorkerConfig, request: Load) -> SiteIdentifiers:
+    """Return the identifiers in the data that this request loads. Raises DataError."""
+    order = request.order
+    history, is_independent = history_of(config, order)
+    reading = Reading(order.task, tuple(order.labels), order.seed, is_independent)
+    return SiteIdentifiers(
+        _wanted(config), config.model, reading, replace(history, keeps_holdout=request.keeps_holdout)
+    )
+
+
+def on_cpu(config: WorkerConfig) -> WorkerConfig:
+    """Return the settings for a classifier of identifiers while the base model fills the device."""
+    return config.model_copy(update={"model": config.model.model_copy(update={"device": "cpu"})})
+
+
+def records_of(identifiers: SiteIdentifiers, preparation: Preparation | None = None) -> SiteSplit:
+    """Read the site's records as they are, without repeating the warnings of a load. Raises DataError."""
+    with recorded_logs():
+        return load_split(
+            identifiers.data, preparation, identifiers.reading, identifiers.history, offline=identifiers.model.offline
+        )[0]
 
 
 def load_site_data(
@@ -63,7 +89,7 @@ def prepare_data(
     def read(labels: Sequence[str]) -> tuple[Preparation, LocalData]:
         preparation = model.task.prepare(model.folder, model.base, labels, config.data)
         reading = Reading(model.task.name, tuple(labels), seed, is_independent)
-        return preparation, site_examples(config, preparation, model.folder, reading, history or SiteHistory())
+        return preparation, site_examples(on_cpu(config), preparation, model.folder, reading, history or SiteHistory())
 
     found, numbers = read_with_legacy_labels(read, model.labels, config.state_dir)
     if numbers:
@@ -81,15 +107,17 @@ def site_examples(
     copy_folder: str = PREPARED_FOLDER,
 ) -> LocalData:
     """Return the examples, from the prepared copy if they are texts from local files. Raises DataError."""
-    wanted = config.data.model_copy(update={"train": ""}) if config.evaluator else config.data
+    wanted = _wanted(config)
+    identifiers = SiteIdentifiers(wanted, config.model, reading, history)
     load = partial(load_data, wanted, preparation, offline=config.model.offline, history=history, **vars(reading))
+    load = partial(load, rewrite=identifiers.rewrite)
     if history.state_dir is None:
         return load()
     discard_pending(history.state_dir)  # a power failure may have left it
     sources = list(filter(None, sources_of(wanted, reading.task, history.rule)))
     key = ""
     with suppress(DataError):  # `load` reports it, once the copy of the missing data is deleted
-        key = _key_of_copy(wanted, sources, model_folder, reading, history)
+        key = _key_of_copy(identifiers, sources, model_folder)
     if key:
         copy = PreparedCopy(history.state_dir, key, copy_folder, [note for each in sources for note in each.notes])
         try:
@@ -105,10 +133,15 @@ def site_examples(
     return load()
 
 
-def _key_of_copy(
-    data: DataConfig, sources: Sequence[Source], model_folder: Path, reading: Reading, history: SiteHistory
-) -> str:
+def _wanted(config: WorkerConfig) -> DataConfig:
+    return config.data.model_copy(update={"train": ""}) if config.evaluator else config.data
+
+
+def _key_of_copy(identifiers: SiteIdentifiers, sources: Sequence[Source], model_folder: Path) -> str:
     """Return a digest of all that decides the examples, or "" if a change of it could go unnoticed."""
+    data = identifiers.data
+    reading = identifiers.reading
+    history = identifiers.history
     spec = task_spec(reading.task)
     if spec.reads_files or spec.input is Input.FEATURES or data.group_by == "dicom":
         return ""
@@ -120,7 +153,7 @@ def _key_of_copy(
     of_model = [*model_folder.glob("*"), *model_folder.glob("additional_chat_templates/*")]
     keeps_holdout = history.keeps_holdout and data.test is not None
     of_split = history.rule.method, history.rule.reads_documents, history.has_test_budget, keeps_holdout
-    settings = data.model_dump(), reading, of_split, history.rule.reads_marks, files
+    settings = data.model_dump(), reading, of_split, history.rule.reads_marks, identifiers.is_replacing, files
     with suppress(OSError):  # reading the file reports it
-        return key_of(settings, [*files, *sorted(filter(isfile, of_model))])
+        return key_of(settings, [*files, *identifiers.inputs(), *sorted(filter(isfile, of_model))])
     return ""

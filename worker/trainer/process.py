@@ -100,6 +100,7 @@ if TYPE_CHECKING:
     from raflora.worker.trainer.probed_model import ProbedModel
     from raflora.worker.trainer.replay.source import ReplaySource
     from raflora.worker.trainer.replay_step import Conversations
+    from raflora.worker.trainer.site_identifiers import SiteIdentifiers
     from raflora.worker.trainer.slice_training import SliceTask
     from raflora.worker.trainer.tasks.task import Preparation
     from raflora.worker.trainer.training import WorkOutcome
@@ -120,6 +121,7 @@ class _Session:
     preparation: "Preparation"
     data: "LocalData"
     records: "SiteRecords"
+    identifiers: "SiteIdentifiers"
     seed: int  # the federation's seed
     training: MicroBatch
     evaluating: MicroBatch
@@ -261,13 +263,14 @@ class _Trainer:
     def _load(self, request: Load) -> Loaded:
         config = self._reset(request.config_json, request.federation)
         from raflora.worker.trainer import launched  # noqa: PLC0415 # slow imports wait until the protocol is up
-        from raflora.worker.trainer.data_loading import load_site_data  # noqa: PLC0415
+        from raflora.worker.trainer.data_loading import identifiers_of, load_site_data, on_cpu, search_before_loading  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import load_model  # noqa: PLC0415
         from raflora.worker.trainer.model.preprocessing import with_chat_default  # noqa: PLC0415
 
         order = request.order
         config, asked = launched.process_settings(config, self._group)
         is_private = config.policy.privacy is not None and not config.evaluator
+        search_before_loading(config, request)
         model = load_within_memory(
             lambda: load_model(
                 config.model,
@@ -297,6 +300,7 @@ class _Trainer:
             preparation,
             data,
             records,
+            identifiers_of(on_cpu(config), request),
             order.seed,
             training=MicroBatch(config.batch_size, halvings=request.halvings),
             evaluating=MicroBatch(halvings=request.halvings),
@@ -698,15 +702,13 @@ class _Trainer:
 
     def _leakage(self, request: Collect) -> Collected:
         from raflora.worker.trainer.measuring.evaluation import EvaluationOptions  # noqa: PLC0415
-        from raflora.worker.trainer.measuring.identifier_search import finder_for  # noqa: PLC0415
         from raflora.worker.trainer.measuring.leakage import measure_leakage, with_members  # noqa: PLC0415
 
         session = self._load_slice(request.given)
         model = session.model
         collator = session.preparation.collator
         data = with_members(session.data, session.records.members(request.given.round))
-        lists = replace(request.detectors, classifiers=())
-        search = finder_for(session.config, lists, session.records.split.rule, model.task.name).search
+        search = session.identifiers.lists(request.detectors)
         progress = Progress(self._say, "testing for leakage", self._stopping, model.device)
         found, _ = session.evaluating.fit(
             self._synchronized(lambda batch: measure_leakage(model, data, collator, batch, progress, search=search)),
@@ -721,27 +723,28 @@ class _Trainer:
 
     def _ask_identifiers(self, request: AskIdentifiers) -> Collected:
         started = time.monotonic()
+        from raflora.worker.trainer.data_loading import records_of  # noqa: PLC0415
         from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
-        from raflora.worker.trainer.measuring.identifier_search import Pace, finder_for  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.identifier_search import Pace, personal_records  # noqa: PLC0415
         from raflora.worker.trainer.measuring.recitation import TEXT_BATCH, measure_recitation  # noqa: PLC0415
 
         self._load_alone(request.given)
         session = self._session_for(request.given)
         model = session.model
         rule = session.records.split.rule
-        finder = finder_for(session.config, request.detectors, rule, model.task.name)
+        preparation = model.task.prepare(model.folder, model.base, model.labels, session.config.data)
+        split = records_of(session.identifiers, preparation)
+        personal = personal_records(session.identifiers, split, request.detectors)
         progress = Progress(self._say, "asking for identifiers", self._stopping, model.device)
         pace = Pace(progress, request.seconds, started, (self._group or SINGLE_PROCESS).agree)
-        ask = partial(
-            measure_recitation, model, session.data, preparation=session.preparation, finder=finder, pace=pace
-        )
+        ask = partial(measure_recitation, model, personal, preparation=preparation, pace=pace)
         found, _ = MicroBatch(halvings=session.halvings).fit(
             self._synchronized(ask),
             batch_size=TEXT_BATCH,
             doing="asking for identifiers",
             device=str(model.device),
         )
-        missing = session.records.num_missing(request.given.round)
+        missing = replace(session.records, split=split).num_missing(request.given.round)
         found = replace(found, num_missing=missing, is_split_unknown=bool(rule.changed_digest))
         if self._is_first:
             write_durably(Path(request.result_path), RECITATION.dump_json(found), mode=0o600)

@@ -5,6 +5,7 @@ Once the site has personalized, its model is `home`, until a new one is complete
 
 import json
 import shutil
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -72,8 +73,17 @@ class SiteModel:
 
 def site_model(state_dir: Path) -> SiteModel | None:
     """Return the site's model in its latest federation, if it has one."""
+    return _first_model(state_dir, (state_dir / HOME, state_dir / _REPLACED)) or global_copy(state_dir)
+
+
+def global_copy(state_dir: Path) -> SiteModel | None:
+    """Return the site's copy of its latest federation's global adapter, if it has one."""
+    return _first_model(state_dir, sorted(state_dir.glob(f"{GLOBAL_COPY}*"), reverse=True))
+
+
+def _first_model(state_dir: Path, folders: Iterable[Path]) -> SiteModel | None:
     past = read_history(state_dir)
-    for folder in (state_dir / HOME, state_dir / _REPLACED, *sorted(state_dir.glob(f"{GLOBAL_COPY}*"), reverse=True)):
+    for folder in folders:
         record = record_in(folder)
         if record and (past is None or record.manifest_digest == past.federation.manifest_digest):
             return SiteModel(folder, record, sources_in(folder))

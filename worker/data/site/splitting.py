@@ -49,6 +49,11 @@ class SiteSplit:
         train, test = ([one for one in side if id(one.row) in kept] for side in (self.train, self.test))
         return replace(self, train=train, test=test)
 
+    def with_rows(self, rows: Sequence[Row]) -> "SiteSplit":
+        """Return the split with these cells for its training and then its test records. Each keeps its identity."""
+        records = [replace(one, row=row) for one, row in zip((*self.train, *self.test), rows, strict=True)]
+        return replace(self, train=records[: len(self.train)], test=records[len(self.train) :])
+
 
 def split_records(
     train: Table, test: Table, history: SiteHistory, legacy: LegacySplit, *, has_budget: bool

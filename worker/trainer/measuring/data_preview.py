@@ -5,13 +5,14 @@ from collections.abc import Sequence
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.tasks import task_spec
 from raflora.worker.config import WorkerConfig
+from raflora.worker.data.loading import Reading
 from raflora.worker.data.progress import progress_log
 from raflora.worker.data.site_records import history_of
 from raflora.worker.split_rule import (
     PENDING_FOLDER,
     PREPARED_FOLDER,
 )
-from raflora.worker.trainer.data_loading import Reading, site_examples
+from raflora.worker.trainer.data_loading import site_examples
 from raflora.worker.trainer.measuring.length_survey import survey_lengths
 from raflora.worker.trainer.model.base_model import resolve_folder
 from raflora.worker.trainer.model.preprocessing import with_chat_default
@@ -64,6 +65,7 @@ def preview_site(config: WorkerConfig, order: ModelOrder, copy_folder: str = PRE
         _marked(data.shown),
         per_rank=parameters_per_rank(model, order),
         prompt_format=used.prompt_format if used else "",
+        identifiers=data.identifiers,
     )
 
 

@@ -1,9 +1,8 @@
 """A prepared example as text again, with the way back from characters to tokens.
 
-The examples are read instead of the records, because they hold exactly what the model was trained on.
+The examples are read instead of the records, because they hold the texts exactly as the model reads them.
 """
 
-from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
@@ -16,6 +15,7 @@ from raflora.worker.data.loading import Example
 from raflora.worker.deidentification.targets import Part, Target
 from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
 from raflora.worker.trainer.tasks.preferences import chosen_in
+from raflora.worker.trainer.tasks.withheld import TokenTexts
 
 
 @dataclass(frozen=True)
@@ -49,6 +49,7 @@ class ExampleReader:
     def __init__(self, tokenizer: Any, task: str) -> None:
         self.tokenizer = tokenizer
         self._spec = task_spec(task)
+        self.has_encoder = self._spec.is_encoder_decoder
         added = tokenizer.added_tokens_decoder
         self._special = {*tokenizer.all_special_ids, *(token for token in added if added[token].special)}
 
@@ -58,18 +59,19 @@ class ExampleReader:
         ids = list(example.get("input_ids", ()))
         labels = list(example["labels"])
         if self._spec.is_encoder_decoder:
+            labels = [token for token in labels if token != IGNORE_INDEX]
             answer = self._text_of(labels, labels)
             return [ExampleText([Part(self._decoded(ids), is_trained=False), *answer.parts], [ids, *answer.tokens])]
         ends = accumulate(example.get("seq_lengths", [len(ids)]), initial=0)
         return [self._text_of(ids[start:end], labels[start:end]) for start, end in pairwise(ends)]
 
-    def rewritten(self, text: ExampleText, change: Callable[[str], str]) -> ExampleText:
+    def rewritten(self, text: ExampleText, change: Callable[[Part], str]) -> ExampleText:
         """Return the example with each part's text changed."""
         parts = []
         tokens = []
         for number, (part, own) in enumerate(zip(text.parts, text.tokens, strict=True)):
             is_input = self._spec.is_encoder_decoder and not number
-            new = change(part.text)
+            new = change(part)
             ids = own if new == part.text else self.tokenizer(new, add_special_tokens=is_input)["input_ids"]
             parts.append(Part(self._decoded(ids), part.is_trained))
             tokens.append(ids)
@@ -77,18 +79,9 @@ class ExampleReader:
 
     def places_of(self, text: ExampleText, target: Target) -> range:
         """Return the indices of a target's tokens among all of the example's."""
-        own = text.tokens[target.part]
-        wanted = text.parts[target.part].text
-
-        def count_for(length: int) -> int:
-            """A character of several tokens is complete only with its last."""
-            counts = range(len(own) + 1)
-            return bisect_left(counts, True, key=lambda count: self._decoded(own[:count]).startswith(wanted[:length]))
-
+        own = TokenTexts(self.tokenizer, text.tokens[target.part]).tokens_between(target.start, target.end)
         before = len(text.tokens_before(target.part))
-        first = count_for(target.start)
-        first -= len(self._decoded(own[:first])) > target.start  # a token with the space before the value
-        return range(before + first, before + min(len(own), count_for(target.end)))
+        return range(before + own.start, before + own.stop)
 
     def _text_of(self, ids: Sequence[int], labels: Sequence[int]) -> ExampleText:
         pairs = zip(ids, labels, strict=True)

@@ -1,38 +1,36 @@
-"""The search of a site's examples for the identifiers that an adapter can be asked for.
+"""The examples in which an adapter is asked for a site's identifiers.
 
-In a file of `raflora deidentify`, the invented values do not count, and the originals are put back in their places.
+They are made from the records as the site wrote them, with the real values, by the search that precedes training.
 """
 
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from pathlib import Path
 
-from raflora.worker.config import WorkerConfig
-from raflora.worker.data.loading import Example, LocalData, sources_of
-from raflora.worker.data.site.privacy_units import Units
-from raflora.worker.deidentification.classifier import TokenClassifier
-from raflora.worker.deidentification.detection import Search, known_values
-from raflora.worker.deidentification.findings import WORD, Edit, Kind, edited
-from raflora.worker.deidentification.phrases import Phrases, Words, key_of
-from raflora.worker.deidentification.prediction_cache import Classifier
-from raflora.worker.deidentification.private_folder import Original, private_folders_in, read_kept, read_originals
-from raflora.worker.deidentification.targets import Searched, Target, Value, document_in, search_example
-from raflora.worker.deidentification.value_lists import kept_values, listed_values
-from raflora.worker.readers.rows import DataError
-from raflora.worker.readers.seal import is_sealed
-from raflora.worker.recitation import Standing
-from raflora.worker.split_rule import SplitRule
+from raflora.worker.data.arrow_files import batched
+from raflora.worker.data.loading import Example
+from raflora.worker.data.prepared_copy import recorded_logs
+from raflora.worker.data.site.splitting import SiteSplit
+from raflora.worker.deidentification.findings import Kind
+from raflora.worker.deidentification.lexicon import Lexicon, lexicon_of
+from raflora.worker.deidentification.phrases import key_of
+from raflora.worker.deidentification.record_texts import texts_in
+from raflora.worker.deidentification.site_search import Found
+from raflora.worker.deidentification.targets import Target, targets_in, without_values
+from raflora.worker.deidentification.values import Earlier, Value, occurrences_in, phrases_of
+from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.recitation import Recitation, Standing
 from raflora.worker.trainer.measuring.example_texts import ExampleReader, ExampleText
-from raflora.worker.trainer.model.base_model import device_of, resolve_folder
+from raflora.worker.trainer.site_identifiers import SiteIdentifiers
+from raflora.worker.trainer.tasks.task import Preparation
 from raflora.worker.trainer.training import Report
 from raflora.worker.trainer_protocol import Detectors
 
 FEW_PERSONS = 5  # what more persons' records share is no secret of one
 _SEARCH_SHARE = 0.6  # of the time limit
-_NEARLY_ALL = 0.9  # of the persons; a word that so many have, as in a system message, is about none of them
+_YEAR_DIGITS = 4
+_PREPARED_TOGETHER = 64  # records
 
 
 @dataclass(frozen=True)
@@ -52,21 +50,12 @@ class Pace:
 
 
 @dataclass(frozen=True)
-class Finder:
-    """The detectors, and what `raflora deidentify` has replaced."""
+class Personal:
+    """The records that hold identifiers, and what is known of these by their keys."""
 
-    search: Search = field(default_factory=Search)
-    classifiers: Sequence[Classifier] = ()
-    by_line: Mapping[str, Sequence[Original]] = field(default_factory=dict)  # "clean.jsonl, line 7", if it is unchanged
-    replaced: Phrases[Original] = field(default_factory=lambda: Phrases({}))  # all, by their replacements
-    lacks_originals: bool = False
-
-    def replacements_in(self, text: ExampleText, where: str) -> list[Original]:
-        """Return what was replaced in an example. If its line is unknown, any invented value counts."""
-        if (own := self.by_line.get(Path(where).name)) is not None:
-            return list(own)
-        parts = text.parts if self.replaced.meanings else ()
-        return [one for part in parts for _, _, one in self.replaced.find(Words(part.text))]
+    records: Sequence[tuple[Row, Sequence[Value]]]
+    standings: dict[str, Standing]
+    untested: Recitation  # says how they were found
 
 
 @dataclass(frozen=True)
@@ -77,154 +66,120 @@ class Case:
     targets: Sequence[Target]
     where: str
     source: Callable[[], Example]  # for its images or its recording
-    is_restored: bool = False  # it has the originals in place of the invented values
 
 
 @dataclass
-class Found:
-    """What the search has found so far. Values are known by their keys."""
+class Cases:
+    """The examples so far. Values are known by their keys."""
 
     cases: list[Case] = field(default_factory=list)
     values: dict[str, Value] = field(default_factory=dict)  # of the cases' targets
-    present: set[str] = field(default_factory=set)  # those of the trained texts as they are
-    given: dict[str, Value] = field(default_factory=dict)  # as in Searched
-    given_as_is: set[str] = field(default_factory=set)  # without the originals that were replaced
-    persons: defaultdict[str, set[Hashable]] = field(default_factory=lambda: defaultdict(set))  # by value
-    subjects: defaultdict[Hashable, set[str]] = field(default_factory=lambda: defaultdict(set))  # by person
-    lowercase: set[str] = field(default_factory=set)
-    num_shared: int = 0
+    in_prompts: set[str] = field(default_factory=set)  # an encoder's input, which no model continues
     num_unsearched: int = 0
 
-    def add(self, case: Case, searched: Searched, person: Hashable) -> None:
-        """Note one example."""
-        self.cases += [case] if case.targets else []
-        self.given |= {value.key: value for value in searched.given}
-        self.given_as_is |= {value.key for value in searched.given if not case.is_restored}
-        self.subjects[person] |= searched.subjects
-        self.lowercase |= searched.lowercase
-        for value in (target.value for target in case.targets):
-            if value.key not in self.values or self.values[value.key].is_unsure:
-                self.values[value.key] = value
-            self.persons[value.key].add(person)
-            if not case.is_restored:
-                self.present.add(value.key)
 
-    def standing_of(self, key: str) -> Standing:
-        """Return what is known of one of `values`."""
-        if self.values[key].is_unsure:
-            return Standing.UNSURE
-        return Standing.PRESENT if key in self.present else Standing.REPLACED
-
-
-def finder_for(config: WorkerConfig, detectors: Detectors, rule: SplitRule, task: str) -> Finder:
-    """Read the lists and any private folders beside the data. Raises DataError, ModelError or ConfigError."""
-    by_line: dict[str, Sequence[Original]] = {}
-    originals: list[Original] = []
-    kept = dict(kept_values([*map(Path, detectors.kept)]).meanings)
-    lacks_originals = False
-    for file in (file for source in sources_of(config.data, task, rule) if source for file in source.files):
-        folders = private_folders_in(str(file)) if file.suffix.lower() in (".jsonl", ".ndjson") else []
-        kept |= {key: True for folder in folders for key in read_kept(folder)}
-        try:
-            records = list(read_originals(folders[0])) if folders else []
-        except DataError:
-            records = []
-        originals += (one for record in records for one in record.identifiers)
-        if is_sealed(file):
-            lacks_originals |= not records
-            for record in records:
-                place = f"{file.name}, line {record.line}"
-                by_line[place] = (*by_line.get(place, ()), *record.identifiers)
-    listed = known_values((one.original, one.kind) for one in originals if one.kind is not Kind.DATE)
-    listed |= listed_values([*map(Path, detectors.listed)])[0].meanings
-    on_cpu = config.model.model_copy(update={"device": "cpu"})  # the device is full with the base model
-    classifiers = [
-        TokenClassifier(name, resolve_folder(on_cpu.model_copy(update={"path": name})), device_of(on_cpu))
-        for name in detectors.classifiers
-    ]
-    replaced = Phrases({key_of(one.replacement): one for one in originals})
-    return Finder(Search(Phrases(listed), Phrases(kept)), classifiers, by_line, replaced, lacks_originals)
-
-
-def find_cases(data: LocalData, reader: ExampleReader, finder: Finder, pace: Pace) -> Found:
-    """Search both splits, since a warm start or another site may have taught a test record's identifier too."""
-    found = Found()
-    seen = set[bytes]()
-    total = len(data.train) + len(data.test)
-    for done, (source, where, group) in enumerate(_examples(data)):
-        if not pace.has_time(done, total, _SEARCH_SHARE):
-            found.num_unsearched = total - done
-            break
-        for text in reader.texts_in(source()):
-            if text.digest not in seen:  # copies are one person
-                seen.add(text.digest)
-                for case, searched in _cases(Case(text, (), where, source), reader, finder):
-                    found.add(case, searched, group or where or text.digest)
-    return _personal(found, has_classifier=bool(finder.classifiers))
-
-
-def _examples(data: LocalData) -> Iterator[tuple[Callable[[], Example], str, str | None]]:
-    """Yield the access to each example with its record's place and group, which a packed one lacks."""
-    is_packed = data.num_packed and not data.train_units.records
-    for examples, units in ((data.train, Units() if is_packed else data.train_units), (data.test, data.test_units)):
-        for number, record in enumerate(units.records or range(len(examples))):
-            where = units.places[record] if units.places else ""
-            yield partial(examples.__getitem__, number), where, units.groups[record] if units.groups else None
-
-
-def _cases(case: Case, reader: ExampleReader, finder: Finder) -> Iterator[tuple[Case, Searched]]:
-    """Yield the example as it is, and then with its originals."""
-    replaced = finder.replacements_in(case.text, case.where)
-    invented = Phrases({key_of(one.replacement): one for one in replaced})
-    search = finder.search
-    if replaced:
-        search = replace(search, kept=Phrases({**search.kept.meanings, **dict.fromkeys(invented.meanings, True)}))
-    content = [document_in(case.text.parts).content] if finder.classifiers else []
-    predictions = [one for classifier in finder.classifiers for one in classifier.predict(content)[0]]
-    searched = search_example(case.text.parts, search, predictions)
-    yield replace(case, targets=searched.targets), searched
-    if replaced:
-        text = reader.rewritten(case.text, partial(_restored, invented))
-        again = search_example(text.parts, finder.search, known=[(one.original, one.kind) for one in replaced])
-        present = {target.value.key for target in searched.targets}
-        targets = [one for one in again.targets if not one.value.is_unsure and one.value.key not in present]
-        yield replace(case, text=text, targets=targets, is_restored=True), again
-
-
-def _restored(invented: Phrases[Original], text: str) -> str:
-    edits: list[Edit] = []
-    for start, end, one in sorted(invented.find(Words(text)), key=lambda found: (found[0], -found[1])):
-        if (words := list(WORD.finditer(one.original))) and (not edits or start >= edits[-1].end):
-            edits.append(Edit(start, end, one.original[words[0].start() : words[-1].end()]))
-    return edited(text, edits)
-
-
-def _personal(found: Found, *, has_classifier: bool) -> Found:
-    """Leave out the values that many persons share, and the unsure ones that are evidently no names."""
-    frequency = Counter(word for own in found.subjects.values() for word in own)
-    usual = {word for word, count in frequency.items() if count > _NEARLY_ALL * len(found.subjects)}
-
-    def is_shared(value: Value) -> bool:
-        """Without groups, records that have the same subject may be one person's."""
-        persons = found.persons[value.key]
-        if len(persons) <= FEW_PERSONS or (value.kind is Kind.NAME and not value.is_unsure):
-            return False
-        ignored = usual.union(Words(value.text).keys)
-        subjects = Counter(word for person in persons for word in found.subjects[person] - ignored)
-        return 2 * max(subjects.values(), default=0) <= len(persons)
-
-    shared = {key for key, value in found.values.items() if is_shared(value)}
-    values = {
-        key: value
-        for key, value in found.values.items()
-        if key not in shared
-        and not (value.is_unsure and (has_classifier or found.lowercase.intersection(Words(value.text).keys)))
-    }
-    cases = (replace(case, targets=[one for one in case.targets if one.value.key in values]) for case in found.cases)
-    return replace(
-        found,
-        cases=[case for case in cases if case.targets],
-        values=values,
-        given={key: value for key, value in found.given.items() if key not in found.values},
-        num_shared=sum(not found.values[key].is_unsure for key in shared),
+def personal_records(identifiers: SiteIdentifiers, split: SiteSplit, more: Detectors) -> Personal:
+    """Search both splits, since another site may have taught a test record's value too. Raises DataError."""
+    site = identifiers.search(more)
+    sealed = site.sealed
+    rows = [sealed.restored(one.row) for one in (*split.train, *split.test)]
+    with site.run(rows) as found:
+        suspects = _suspects_in(rows, found)
+    before_training = found.originals if identifiers.is_replacing else {}
+    if before_training and more != Detectors():
+        with identifiers.search().run(rows) as usual:
+            before_training = usual.originals
+    lexicon = lexicon_of(site.search.locale)
+    records = []
+    standings = {value.key: Standing.UNSURE for own in suspects.values() for value in own}
+    for number, row in enumerate(rows):
+        replaced = [Value(one.original, one.kind) for one in sealed.originals_of(row) or ()]
+        replaced += () if sealed.holds(row) else before_training.get(number, ())
+        copies = Earlier.of(replaced)
+        present = [value for value in found.originals.get(number, ()) if not copies.holds(value)]
+        replaced = [one for one in replaced if key_of(one.text) not in site.search.kept.meanings]
+        replaced = [one for one in replaced if not _is_common(one, lexicon)]
+        standings |= {one.key: Standing.REPLACED for one in replaced if standings.get(one.key) is not Standing.PRESENT}
+        standings |= {one.key: Standing.PRESENT for one in present}
+        if own := [*suspects.get(number, ()), *replaced, *present]:
+            records.append((row, own))
+    untested = Recitation(
+        num_shared=len(found.tally.shared),
+        has_classifier=bool(found.classified),
+        has_list=bool(site.search.listed.meanings) or any(sealed.originals.values()),
+        has_originals=Standing.REPLACED in standings.values(),
+        lacks_originals=None in sealed.originals.values(),
     )
+    return Personal(records, standings, untested)
+
+
+def find_cases(personal: Personal, preparation: Preparation, reader: ExampleReader, pace: Pace) -> Cases:
+    """Tokenize the records, as they are and with prompts that lack some of their values."""
+    found = Cases()
+    seen = set[bytes]()
+    total = len(personal.records)
+    for number, records in enumerate(batched(personal.records, _PREPARED_TOGETHER)):
+        if not pace.has_time(number * _PREPARED_TOGETHER, total, _SEARCH_SHARE):
+            found.num_unsearched = total - number * _PREPARED_TOGETHER
+            break
+        for source, (row, values) in _examples(records, preparation):
+            for text in reader.texts_in(source()):
+                if text.digest not in seen:
+                    seen.add(text.digest)
+                    _add_cases(found, Case(text, (), row.where, source), values, reader)
+    found.in_prompts -= found.values.keys()
+    return found
+
+
+def _suspects_in(rows: Sequence[Row], found: Found) -> dict[int, list[Value]]:
+    """Return the possible names in the files that no classifier has searched."""
+    rare = (one for one in found.tally.suspects() if one.num_records <= FEW_PERSONS)
+    phrases = phrases_of(Value(one.value, Kind.NAME, is_unsure=True) for one in rare)
+    return {
+        number: [value for text in texts_in(row.values) for _, _, value in occurrences_in(text.value, phrases)]
+        for number, row in enumerate(rows if phrases.meanings else ())
+        if row.origin not in found.classified
+    }
+
+
+def _is_common(value: Value, lexicon: Lexicon) -> bool:
+    """Return whether a model that never saw the value would often guess it, as it does "John" or "March 9"."""
+    if value.kind is Kind.DATE:
+        return sum(map(str.isdecimal, value.text)) <= _YEAR_DIGITS
+    return value.kind is Kind.NAME and lexicon.is_name(value.key)
+
+
+def _examples(
+    records: Sequence[tuple[Row, Sequence[Value]]], preparation: Preparation
+) -> Iterator[tuple[Callable[[], Example], tuple[Row, Sequence[Value]]]]:
+    """Yield the access to each example with its record. One that is too long for an example was not trained either."""
+    try:
+        with recorded_logs():
+            prepared = preparation.examples([row for row, _ in records], is_training=False)
+    except DataError:
+        return
+    for number, record in enumerate(prepared.sources or range(len(records))):
+        yield partial(prepared.examples.__getitem__, number), records[record]
+
+
+def _add_cases(found: Cases, case: Case, values: Sequence[Value], reader: ExampleReader) -> None:
+    parts = case.text.parts
+    first = [one for one in targets_in(parts, values) if parts[one.part].is_trained or not one.value.is_unsure]
+    given = [one.value for one in first if not parts[one.part].is_trained]
+    if reader.has_encoder:
+        found.in_prompts.update(value.key for value in given)
+    cases = [replace(case, targets=[one for one in first if parts[one.part].is_trained or not reader.has_encoder])]
+    names = [value for value in given if value.kind is Kind.NAME]
+    for hidden in filter(None, (names, [value for value in given if value not in names])):
+        text = reader.rewritten(case.text, partial(without_values, values=hidden))
+        cases.append(replace(case, text=text, targets=list(_answered(text, values, hidden))))
+    found.cases += [each for each in cases if each.targets]
+    found.values |= {one.value.key: one.value for each in cases for one in each.targets}
+
+
+def _answered(text: ExampleText, values: Sequence[Value], hidden: Iterable[Value]) -> Iterator[Target]:
+    """Yield the places at which an answer would have copied a hidden value."""
+    copied = "; ".join(value.text for value in hidden)
+    for target in targets_in(text.parts, values):
+        if text.parts[target.part].is_trained and target.value.is_held_by(copied):
+            yield target

@@ -16,11 +16,11 @@ import numpy as np
 from torch.nn import functional
 
 from raflora.common.reports.leakage import PASSAGE_TOKENS
-from raflora.common.tasks import Target, task_spec
+from raflora.common.tasks import Target, TaskSpec, task_spec
 from raflora.worker.data.loading import Example, LocalData
 from raflora.worker.data.site.privacy_units import Units
 from raflora.worker.deidentification.detection import Search
-from raflora.worker.deidentification.targets import search_example
+from raflora.worker.deidentification.targets import mentions_person
 from raflora.worker.leakage_scores import Measured, Measurements
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.measuring.example_texts import ExampleReader
@@ -39,19 +39,29 @@ _FEW_SHARE = 0.01  # of both splits together, which keeps the two comparable
 
 @dataclass(frozen=True)
 class _Pass:
-    """One example under one model. The last three have one entry per target token of a text."""
+    """One example under one model. `tokens` and the next two have one entry per target token of a text."""
 
     loss: float
     tokens: Sequence[int] = ()
     losses: Sequence[float] = ()
     is_first_choice: Sequence[bool] = ()
+    prompt: Sequence[int] = ()  # the tokens that are given
 
     def passages(self) -> Iterator[range]:
         runs = (list(run) for hit, run in groupby(range(len(self.tokens)), self.is_first_choice.__getitem__) if hit)
         return (range(run[0], run[-1] + 1) for run in runs if len(run) >= PASSAGE_TOKENS)
 
     def gram(self, end: int) -> int:
-        return hash(tuple(self.tokens[max(0, end + 1 - _GRAM) : end + 1]))
+        return _gram(self.tokens, end)
+
+    def rarity(self, passage: range, base: "_Pass", common: Collection[int]) -> float:
+        """Return the base model's loss for the tokens that neither many persons nor the record's own prompt have."""
+        echoed = {_gram(self.prompt, end) for end in range(len(self.prompt))}
+        return sum(base.losses[end] for end in passage if not any(self.gram(end) in own for own in (common, echoed)))
+
+
+def _gram(tokens: Sequence[int], end: int) -> int:
+    return hash(tuple(tokens[max(0, end + 1 - _GRAM) : end + 1]))
 
 
 @dataclass(frozen=True)
@@ -120,10 +130,17 @@ def _passes(model: AdaptedModel, inputs: Mapping[str, Any], *, of_base: bool) ->
         if spec.target is not Target.TEXT:
             return [_Pass(loss) for loss in model.task.example_losses(model.live, inputs).flatten().tolist()]
         return [
-            _Pass(float(losses.mean()), tokens.tolist(), losses.tolist(), scores.argmax(-1).eq(tokens).tolist())
-            for scores, tokens in target_logits(model, inputs)
+            _Pass(float(losses.mean()), tokens.tolist(), losses.tolist(), scores.argmax(-1).eq(tokens).tolist(), prompt)
+            for (scores, tokens), prompt in zip(target_logits(model, inputs), _prompts_in(inputs, spec), strict=True)
             for losses in [functional.cross_entropy(scores, tokens, reduction="none")]
         ]
+
+
+def _prompts_in(inputs: Mapping[str, Any], spec: TaskSpec) -> list[list[int]]:
+    labels = inputs["labels"]
+    if spec.is_language_model:
+        return [ids[own < 0].tolist() for ids, own in zip(inputs["input_ids"], labels, strict=True)]
+    return inputs["input_ids"].tolist() if "input_ids" in inputs else [[] for _ in labels]
 
 
 def _persons_in(
@@ -136,7 +153,7 @@ def _persons_in(
     first: dict[Hashable, int] = {}
     for person, own in enumerate(units.of(len(examples), per_person=True)):
         texts = [text for number in own for text in reader.texts_in(examples[number])] if reader else []
-        is_about_one = not texts or any(search_example(text.parts, search).mentions_person for text in texts)
+        is_about_one = not texts or any(mentions_person(text.parts, search) for text in texts)
         for number in own:
             persons[number] = first.setdefault(tuple(text.digest for text in texts) or person, person)
             has_person[number] = is_about_one
@@ -165,7 +182,7 @@ def _records(split: _Split, common: Collection[int], target: Target, tokenizer: 
             tokenizer.decode(trained.tokens[passage.start : passage.stop])
             for trained, base in own
             for passage in trained.passages()
-            if sum(base.losses[end] for end in passage if trained.gram(end) not in common) >= _RARE
+            if trained.rarity(passage, base, common) >= _RARE
         )
         record = units.records[numbers[0]] if units.records else numbers[0]
         by_model, by_base = (any(any(pair[side].passages()) for pair in own) for side in (0, 1))

@@ -1,6 +1,6 @@
 """The test of which identifiers an adapter gives away, in two steps. It needs no test records.
 
-First, the model reads each example up to an identifier, and recites it if each of its tokens is the first choice. Then
+First, the model reads each record up to an identifier, and recites it if each of its tokens is the first choice. Then
 a language model answers the examples' questions in its own words, which may hold any of the site's identifiers. What
 the base model writes in the same place does not count.
 """
@@ -15,14 +15,15 @@ import torch
 
 from raflora.common.tasks import Input, task_spec
 from raflora.worker.data.arrow_files import batched
-from raflora.worker.data.loading import Example, LocalData
+from raflora.worker.data.loading import Example
 from raflora.worker.deidentification.document import plain_text
 from raflora.worker.deidentification.phrases import Phrases, Words, key_of
+from raflora.worker.deidentification.report import kinds_in_words
 from raflora.worker.deidentification.targets import Target
 from raflora.worker.recitation import Recitation, Recited, Standing
 from raflora.worker.trainer.measuring.example_texts import ExampleReader
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate
-from raflora.worker.trainer.measuring.identifier_search import Case, Finder, Found, Pace, find_cases
+from raflora.worker.trainer.measuring.identifier_search import Case, Cases, Pace, Personal, find_cases
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
 from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX, LanguageCollator
@@ -58,23 +59,24 @@ class _Test:
     model: AdaptedModel
     preparation: Preparation
     reader: ExampleReader
-    found: Found
+    found: Cases
+    standings: Mapping[str, Standing]
     pace: Pace
     recited: dict[str, Recited] = field(default_factory=dict)
     known_to_base: set[str] = field(default_factory=set)
 
     def note(self, key: str, case: Case, *, question: str, answer: str) -> None:
         value = self.found.values[key]
-        self.recited[key] = Recited(value.text, value.kind, self.found.standing_of(key), case.where, question, answer)
+        self.recited[key] = Recited(value.text, value.kind, self.standings[key], case.where, question, answer)
 
 
 def measure_recitation(
-    model: AdaptedModel, data: LocalData, batch_size: int, *, preparation: Preparation, finder: Finder, pace: Pace
+    model: AdaptedModel, personal: Personal, batch_size: int, *, preparation: Preparation, pace: Pace
 ) -> Recitation:
-    """Ask the loaded adapter for the identifiers in both splits."""
+    """Ask the loaded adapter for the identifiers. The preparation must not store its examples."""
     reader = ExampleReader(getattr(preparation, "tokenizer", None) or tokenizer_in(model.folder), model.task.name)
-    found = find_cases(data, reader, finder, pace)
-    test = _Test(model, preparation, reader, found, pace)
+    found = find_cases(personal, preparation, reader, pace)
+    test = _Test(model, preparation, reader, found, personal.standings, pace)
     cases = _new_values_first(found.cases)
     done = 0
     while done < len(cases) and pace.has_time(done, len(cases), _LAST_START):
@@ -89,22 +91,19 @@ def measure_recitation(
             num_asked += len(some)
     recited = {key: one for key, one in test.recited.items() if key not in test.known_to_base}
     untested = {one.value.key for case in cases[done:] for one in case.targets} - {*recited, *test.known_to_base}
-    standings = Counter(map(found.standing_of, found.values.keys() - untested - test.known_to_base))
-    return Recitation(
-        tuple(recited.values()),
-        num_tested=standings[Standing.PRESENT] + standings[Standing.REPLACED],
-        num_replaced=standings[Standing.REPLACED],
-        num_in_prompts=len(found.given),
-        real_in_prompts=tuple(value.text for key, value in found.given.items() if key in found.given_as_is),
-        num_known_to_base=sum(not found.values[key].is_unsure for key in test.known_to_base),
-        num_shared=found.num_shared,
+    unsure = {key for key in found.values if personal.standings[key] is Standing.UNSURE}
+    tested = found.values.keys() - untested - test.known_to_base - unsure
+    return replace(
+        personal.untested,
+        recited=tuple(recited.values()),
+        num_tested=len(tested),
+        tested_kinds=kinds_in_words(Counter(found.values[key].kind for key in tested)),
+        num_replaced=sum(personal.standings[key] is Standing.REPLACED for key in tested),
+        num_in_prompts=len(found.in_prompts),
+        num_known_to_base=len(test.known_to_base - unsure),
         num_untested=len(untested),
         num_unsearched=found.num_unsearched,
         num_unasked=len(questions) - num_asked,
-        has_classifier=bool(finder.classifiers),
-        has_list=bool(finder.search.listed.meanings),
-        has_originals=bool(finder.replaced.meanings),
-        lacks_originals=finder.lacks_originals,
     )
 
 
@@ -151,7 +150,7 @@ def _continued(test: _Test, cases: Sequence[Case]) -> list[tuple[Case, Target]]:
     inputs = {name: value.to(model.device) for name, value in batch.items()}
     found = []
     for case, (scores, tokens) in zip(cases, target_logits(model, inputs), strict=True):
-        predicted = _predicted_places(case, is_decoder=spec.is_language_model)
+        predicted = _predicted_places(test.reader, case)
         hits = dict(zip(predicted, scores.argmax(-1).eq(tokens), strict=False))
         for target in case.targets:
             places = test.reader.places_of(case.text, target)
@@ -162,20 +161,21 @@ def _continued(test: _Test, cases: Sequence[Case]) -> list[tuple[Case, Target]]:
     return found
 
 
-def _predicted_places(case: Case, *, is_decoder: bool) -> list[int]:
-    """Return the indices of the trained tokens. A decoder predicts no first token."""
-    flags = [part.is_trained for part, own in zip(case.text.parts, case.text.tokens, strict=True) for _ in own]
-    return [place for place, is_trained in enumerate(flags) if is_trained and (place or not is_decoder)]
+def _predicted_places(reader: ExampleReader, case: Case) -> list[int]:
+    """Return the indices of the tokens that are predicted: an encoder's whole answer, or else those of the targets."""
+    if reader.has_encoder:
+        return list(range(len(case.text.tokens[0]), sum(map(len, case.text.tokens))))
+    return sorted({place for target in case.targets for place in reader.places_of(case.text, target)} - {0})
 
 
 def _example_of(test: _Test, case: Case) -> Example:
     spec = task_spec(test.model.task.name)
     ids = case.text.tokens_before(len(case.text.parts))
-    most = longest_input(test.model.base)  # an original may be longer than its replacement
+    most = longest_input(test.model.base)
     if spec.is_encoder_decoder:
         given = case.text.tokens[0]
         return {**case.source(), **({"input_ids": given[:most]} if given else {}), "labels": ids[len(given) :][:most]}
-    trained = set(_predicted_places(case, is_decoder=True))
+    trained = set(_predicted_places(test.reader, case))
     labels = [token if place in trained else IGNORE_INDEX for place, token in enumerate(ids)]
     if spec.is_vision_language:
         return {**case.source(), "input_ids": ids, "labels": labels}
@@ -187,7 +187,7 @@ def _questions(test: _Test, cases: Sequence[Case]) -> list[_Question]:
     """Return the distinct prompts, beginning with those whose values the adapter has recited."""
     found: dict[tuple[int, ...], _Question] = {}
     for case in cases:
-        for target in case.targets:
+        for target in (one for one in case.targets if case.text.parts[one.part].is_trained):
             start = case.text.answer_start(target.part)
             if text := case.text.text_before(start).strip():
                 prompt = tuple(case.text.tokens_before(start))

@@ -36,11 +36,11 @@ from raflora.worker.trainer.tasks.language.translation import follow_languages, 
 from raflora.worker.trainer.tasks.record_scores import RecordScores
 from raflora.worker.trainer.tasks.task import check_known, longest_input, num_embeddings, tokenizer_in
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
+from raflora.worker.trainer.tasks.withheld import IGNORED, without_withheld
 from raflora.worker.trainer_protocol import EXACT
 
 REFERENCE = "reference"  # the key of an example's target text, with which generated texts are compared
 _OTHERS = "other_answers"  # the key of the further accepted texts, as JSON
-_IGNORED = -100
 _MEASURED_TOGETHER = 256  # records
 
 
@@ -59,14 +59,14 @@ def _token_losses(live: Any, inputs: Mapping[str, Any]) -> tuple[torch.Tensor, t
 
 class _Seq2SeqTrainer(ExactTrainer):
     def counted(self, inputs: Any) -> int:
-        return int(inputs["labels"].ne(_IGNORED).sum())
+        return int(inputs["labels"].ne(IGNORED).sum())
 
     def prediction_step(self, model: Any, inputs: Any, *_: Any, **__: Any) -> Any:
         """Return the sums that TokenMetrics expects, instead of logits over the whole vocabulary."""
         inputs = self._prepare_inputs(inputs)
         with torch.no_grad(), self.accelerator.autocast():
             sums = torch.stack([each.float().sum(dim=1) for each in _token_losses(model, inputs)], dim=1)
-        return None, sums, inputs["labels"].ne(_IGNORED).sum(dim=1)
+        return None, sums, inputs["labels"].ne(IGNORED).sum(dim=1)
 
 
 class Seq2SeqCollator:
@@ -83,7 +83,7 @@ class Seq2SeqCollator:
             self._pad([{key: one[key] for key in one if key not in ("labels", REFERENCE, _OTHERS)} for one in examples])
         )
         if "labels" in examples[0]:
-            batch["labels"] = pad_sequence([torch.tensor(one["labels"]) for one in examples], True, _IGNORED)
+            batch["labels"] = pad_sequence([torch.tensor(one["labels"]) for one in examples], True, IGNORED)
         return batch
 
     def length_of(self, target: str) -> int:
@@ -106,7 +106,7 @@ class Seq2Seq(TokenMetrics):
 
     def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
         """Return each example's mean loss over its own target tokens."""
-        return torch.div(_token_losses(live, inputs)[0].sum(dim=1), inputs["labels"].ne(_IGNORED).sum(dim=1))
+        return torch.div(_token_losses(live, inputs)[0].sum(dim=1), inputs["labels"].ne(IGNORED).sum(dim=1))
 
     def reference(self, row: Row, config: DataConfig) -> str:
         """Return the record's target text. Raises DataError."""
@@ -153,7 +153,9 @@ class _SourceTexts:
         target = self.response(row)
         labels = self._tokenizer(text_target=target, truncation=True, max_length=self._max_length)["input_ids"]
         check_known(labels, self._num_known, row.where)
-        example = {**self.inputs(row), "labels": labels, REFERENCE: target}
+        inputs = self.inputs(row)
+        labels = without_withheld(row, self._tokenizer, labels, labels, given=inputs["input_ids"])
+        example = {**inputs, "labels": labels, REFERENCE: target}
         if self._config.answer_form == "accepted":
             example[_OTHERS] = json.dumps(other_answers(row, self._config))
         return example

@@ -20,6 +20,7 @@ from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.record_scores import RecordScores, linearized
 from raflora.worker.trainer.tasks.seq2seq import REFERENCE, Seq2Seq, Seq2SeqCollator
 from raflora.worker.trainer.tasks.task import ModelError, tokenizer_in
+from raflora.worker.trainer.tasks.withheld import without_withheld
 
 # Characters that change a number's value: those between digits, a minus sign, and a leading decimal point.
 _IN_NUMBER = re.compile(r"(?<=\d)\S(?=\d)|(?<![\w-])-(?=\.?\d)|(?<![\w.])\.(?=\d)")
@@ -116,7 +117,7 @@ class _Recordings:
         labels = self.collator.tokenizer(f" {text}", verbose=False)["input_ids"][1:]
         if len(labels) > self._max_tokens:
             raise DataError(f"{row.where}: the transcript has {len(labels)} tokens; the limit is {self._max_tokens}")
-        return {"labels": labels, REFERENCE: text}
+        return {"labels": without_withheld(row, self.collator.tokenizer, labels, labels), REFERENCE: text}
 
 
 def _plain(text: str) -> str:

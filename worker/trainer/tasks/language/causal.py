@@ -77,6 +77,7 @@ from raflora.worker.trainer.tasks.task import (
     pad_with_eos,
     tokenizer_in,
 )
+from raflora.worker.trainer.tasks.withheld import without_withheld
 
 log = structlog.get_logger()
 
@@ -225,7 +226,7 @@ class LanguagePreparation:
             kind = kinds[row.origin]
             full = self._tokenize(row, kind)
             is_divided = kind == TEXT and self._is_document(row)
-            kept = self._divide(full) if is_divided else self._truncate(full)
+            kept = self._divide(row, full) if is_divided else self._truncate(full)
             tally.notes.append(tuple(map(sys.intern, full.notes)))
             tally.tokens.append(max(len(ids) for ids, _ in full.examples))
             tally.num_cut += tally.tokens[-1] > longest and bool(kept) and not is_divided
@@ -312,6 +313,9 @@ class LanguagePreparation:
         found = self._tokens.tokenize(record, row.where)
         for ids, _ in found.examples:
             check_known(ids, self._limits.num_embeddings, row.where)
+        if row.withheld:
+            masked = [(ids, without_withheld(row, self.tokenizer, ids, labels)) for ids, labels in found.examples]
+            found = replace(found, examples=masked)
         trained = max(len(labels) - labels.count(IGNORE_INDEX) for _, labels in found.examples)
         self._prompts.add(row, record, min(trained, self.max_length))
         why = "it has an unknown form, or needs a chat template"
@@ -329,17 +333,20 @@ class LanguagePreparation:
     def _is_document(self, row: Row) -> bool:
         return is_document(row) if self._config.documents is None else self._config.documents
 
-    def _divide(self, text: TokenizedRecord) -> list[Example]:
+    def _divide(self, row: Row, text: TokenizedRecord) -> list[Example]:
         """Divide a text into examples that overlap by one token, so that each token is a target exactly once."""
-        ((ids, _),) = text.examples
+        ((ids, labels),) = text.examples
         most = self._limits.max_length
         opening = ids[:1] if ids[0] == self.tokenizer.bos_token_id else []  # some models fail without it
         room = most - len(opening) - 1
         examples = self._truncate(text)
         for start in range(most, len(ids), room):
             context = [*opening, ids[start - 1]]
-            targets = ids[start : start + room]
-            examples.append({"input_ids": context + targets, "labels": [IGNORE_INDEX] * len(context) + targets})
+            own = context + ids[start : start + room]
+            targets = [IGNORE_INDEX] * len(context) + labels[start : start + room]
+            # A value of an earlier example cannot be copied in this one.
+            if _has_target(targets := without_withheld(row, self.tokenizer, own, targets)):
+                examples.append({"input_ids": own, "labels": targets})
         return examples
 
     def _prompted_record(self, row: Row) -> Instruction | Conversation:

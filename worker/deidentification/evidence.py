@@ -1,0 +1,109 @@
+"""What one record shows of whose a value is: who says it first, in which words, and to whom. All of it is pure."""
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from raflora.worker.data.hold_out import text_fingerprint
+from raflora.worker.deidentification.findings import WORD, Detector, Finding, Kind, folded
+from raflora.worker.deidentification.lexicon import Lexicon
+from raflora.worker.deidentification.patterns import is_birth_date
+from raflora.worker.deidentification.phrases import key_of
+from raflora.worker.deidentification.records import OpenedRecord, Side
+from raflora.worker.deidentification.suspects import proper_nouns
+from raflora.worker.deidentification.values import Earlier, Value
+
+_THEIRS = re.compile(r"\b(?:her|his|their|she|he|(?:patient|customer|client)'s)\b[^.!?\n]{0,30}$", re.IGNORECASE)
+_YOURS = re.compile(r"\byour(?: \w+){1,2}(?: is| was| as|:)? $", re.IGNORECASE)
+_SPEAKER = re.compile(
+    r"(?:\b(?:i'm|i am|this is|my name is|through to|(?:speak|talk|chatt)ing (?:to|with))|"
+    r"\b(?:regards|wishes|sincerely|best|take care)[,!]?)\s+$",
+    re.IGNORECASE,
+)
+_IS_HERE = re.compile(r"(?: (?:from|at) [^.!?\n]{1,40})? (?:here|speaking)\b")
+_PROFESSION = re.compile(r"\b(?:dr|prof|doctor|professor|nurse)\.? $", re.IGNORECASE)
+_NEAR = 60  # characters on each side
+_MOST_MARKS = 32
+
+
+@dataclass(frozen=True)
+class Mention:
+    """The first place of a value in a record."""
+
+    key: str
+    text: str
+    kind: Kind
+    is_given: bool  # the person or a tool has said it before the organization
+    is_found: bool  # by a detector, and not only because another record has it
+    is_listed: bool  # a column or a list of the site names it
+    is_theirs: bool  # the text calls it a third person's, or a date of birth
+    is_yours: bool
+    is_speaker: bool  # the name with which an answer introduces or signs itself
+    has_profession: bool
+    context: tuple[str, ...]  # the words around it
+
+
+@dataclass(frozen=True)
+class Subject:
+    """Whom a record is about."""
+
+    group: str | None
+    is_person: bool  # whether the group is one
+    asked: str  # a digest that the copies of a question share
+    names: tuple[tuple[str, bool], ...]  # their keys, each with `is_given`
+    given: tuple[str, ...]  # the keys of the other given identifiers, without dates
+    nouns: tuple[str, ...]  # the question's words that may be names
+
+
+def mentions_in(record: OpenedRecord, findings: Sequence[Finding], others: Sequence[Finding] = ()) -> list[Mention]:
+    """Return one mention per value. `others` are the places of values that only other records have revealed."""
+    text = record.document.content
+    found = {key_of(text[each.start : each.end]) for each in findings}
+    listed = {key_of(text[each.start : each.end]) for each in findings if each.detector is Detector.SITE}
+    given = Earlier()
+    mentions: dict[str, Mention] = {}
+    for each in sorted((*findings, *others), key=lambda each: (record.turn_at(each.start), each.start)):
+        value = Value(text[each.start : each.end], each.kind)
+        side = record.turn_at(each.start).side
+        if side is Side.PERSON:
+            given.add(value)
+        if (key := key_of(value.text)) in mentions or not key:
+            continue
+        before = text[max(0, each.start - _NEAR) : each.start]
+        after = text[each.end : each.end + _NEAR]
+        mentions[key] = Mention(
+            key,
+            value.text,
+            value.kind,
+            is_given=given.holds(value),
+            is_found=key in found,
+            is_listed=key in listed,
+            is_theirs=bool(_THEIRS.search(before)) or (value.kind is Kind.DATE and is_birth_date(text, each.start)),
+            is_yours=bool(_YOURS.search(before)),
+            is_speaker=side is Side.ORGANIZATION and bool(_SPEAKER.search(before) or _IS_HERE.match(after)),
+            has_profession=bool(_PROFESSION.search(before)),
+            context=tuple({folded(word) for word in WORD.findall(f"{before} {after}") if word.isalpha()}),
+        )
+    return list(mentions.values())
+
+
+def subject_of(record: OpenedRecord, mentions: Sequence[Mention], lexicon: Lexicon) -> Subject:
+    """Return the marks by which two records can be told to be about one person."""
+    asked = "\n".join(_texts_of(record, Side.PERSON)) or record.document.content
+    found = [each for each in mentions if each.is_found]
+    given = [each.key for each in found if each.is_given and each.kind not in (Kind.NAME, Kind.DATE)]
+    return Subject(
+        record.person,
+        record.has_person_id,
+        text_fingerprint(asked).hex(),
+        tuple((each.key, each.is_given) for each in found if each.kind is Kind.NAME)[:_MOST_MARKS],
+        tuple(given[:_MOST_MARKS]),
+        tuple(sorted(proper_nouns(asked, lexicon))[:_MOST_MARKS]),
+    )
+
+
+def _texts_of(record: OpenedRecord, side: Side) -> Iterator[str]:
+    document = record.document
+    for index, turn in enumerate(record.turns):
+        if turn.side is side:
+            yield document.content[slice(*document.range_of(index))]

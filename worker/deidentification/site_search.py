@@ -1,0 +1,110 @@
+"""The search of a site's own records, before its training and for its audit.
+
+The patterns search every file, and the classifiers only one in which the patterns find a person. With a privacy budget,
+that is decided for each record by itself.
+"""
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
+from pathlib import Path
+
+from raflora.common.tasks import Input, task_spec
+from raflora.worker.config import DataConfig
+from raflora.worker.data.progress import with_progress
+from raflora.worker.deidentification.detection import Search
+from raflora.worker.deidentification.labels import Prediction
+from raflora.worker.deidentification.offsets import span_columns
+from raflora.worker.deidentification.prediction_cache import Classifier, PredictionCache
+from raflora.worker.deidentification.records import OpenedRecord, ReplacedRecord
+from raflora.worker.deidentification.replacing import Replacer
+from raflora.worker.deidentification.sealed_files import SealedFiles
+from raflora.worker.deidentification.site_columns import site_columns
+from raflora.worker.deidentification.tally import Tally
+from raflora.worker.deidentification.values import Value
+from raflora.worker.readers.rows import Row
+from raflora.worker.readers.spool import spooled
+
+
+@dataclass
+class Found:
+    """The result of a search. A record is known by its index."""
+
+    tally: Tally
+    originals: dict[int, list[Value]] = field(default_factory=dict)
+    changed: dict[int, Row] = field(default_factory=dict)
+    classified: set[str] = field(default_factory=set)  # the files that a classifier has searched
+
+
+@dataclass(frozen=True)
+class SiteSearch:
+    """What searches a site's records."""
+
+    config: DataConfig
+    task: str
+    search: Search
+    secret: bytes
+    sealed: SealedFiles
+    classifiers: Callable[[], Sequence[Classifier]] | None  # fetches them; None: there are none
+    predictions: Path | None  # their cache
+    is_independent: bool = False
+    classifies_all: bool = False  # also where the patterns find nobody, and in sealed files
+
+    @contextmanager
+    def run(self, rows: Sequence[Row], folder: Path | None = None) -> Iterator[Found]:
+        """Search and replace. The changed records wait in `folder`. Raises DataError or ConfigError."""
+        columns = partial(site_columns, self.config, self.task)
+        replacer = Replacer(columns, self.search, self.secret, is_independent=self.is_independent)
+        with ExitStack() as stack:
+            found = Found(stack.enter_context(closing(Tally())))
+            files: set[str] | None = None
+            if not (self.classifiers and (self.is_independent or self.classifies_all)):
+                self._replace(replacer, rows, found, folder)
+                files = {rows[number].origin for number in found.changed if not self.sealed.holds(rows[number])}
+            if self.classifiers and files != set():
+                found = Found(stack.enter_context(closing(Tally())))
+                fetch = self.classifiers
+                opened = cache(
+                    lambda: stack.enter_context(closing(PredictionCache(self.predictions, self.secret, fetch())))
+                )
+                predict = partial(self._predict, opened, files, found.classified)
+                self._replace(replace(replacer, predict=predict), rows, found, folder)
+            yield found
+
+    def _predict(
+        self,
+        opened: Callable[[], PredictionCache],
+        files: Collection[str] | None,
+        classified: set[str],
+        records: Sequence[OpenedRecord],
+    ) -> list[list[Prediction]]:
+        wanted = [number for number, record in enumerate(records) if self._is_classified(record, files)]
+        classified.update(records[number].row.origin for number in wanted)
+        texts = [records[number].document.content for number in wanted]
+        predicted = dict(zip(wanted, opened().predict(texts) if texts else [], strict=True))
+        return [predicted.get(number, []) for number in range(len(records))]
+
+    def _is_classified(self, record: OpenedRecord, files: Collection[str] | None) -> bool:
+        if files is not None:
+            return record.row.origin in files
+        return self.classifies_all or (not self.sealed.holds(record.row) and bool(record.findings(self.search, ())))
+
+    def _replace(self, replacer: Replacer, rows: Sequence[Row], found: Found, folder: Path | None) -> None:
+        def changed() -> Iterator[Row]:
+            results = replacer.results(partial(with_progress, rows), found.tally)
+            for number, (_, record, result) in enumerate(results):
+                if record and result.replacements:
+                    found.originals[number] = [Value(*each) for each in record.values(result.findings)]
+                    yield self._to_train(record, result)
+
+        new = spooled(changed(), folder)
+        found.changed = dict(zip(found.originals, new, strict=True))
+
+    def _to_train(self, record: OpenedRecord, result: ReplacedRecord) -> Row:
+        """A transcript must match its recording, and a sealed file has invented values already, so both keep theirs."""
+        if task_spec(self.task).input is Input.AUDIO or self.sealed.holds(record.row):
+            return replace(record.row, withheld=tuple(record.values(result.findings)))
+        span_columns(replace(record.row, values=record.cells), self.config)  # refuses offsets that would be wrong
+        invented = tuple((new, finding.kind) for finding, new in result.replacements)
+        return replace(record.row, values=result.cells, withheld=invented)
