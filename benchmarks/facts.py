@@ -1,7 +1,7 @@
 """Right answers on a site's own and on the other sites' facts: `python -m benchmarks.facts`.
 
 The facts are invented (invented_facts.py), and asked in wordings that were never trained.
-Every site has the global rank.
+Except in the arm `real`, the run is simulated, no identifier is replaced, and every site has the global rank.
 
   clinics   three sites with 40 chats each train SmolLM2-135M-Instruct as it is published, at rank 16. A tenth is held
             out. An answer is right if it has the fact's values. The patients' numbers are asked as they were trained.
@@ -12,6 +12,7 @@ An arm is one of
 
   base                 no training
   default              what `raflora init` writes, with any words of testbed_runs.py, then each site's local pass
+  real                 the clinics' own commands with no option but their ranks: 16, 8 and 4. Its files stay in runs/.
   alone RATE PASSES    each site with its own records and AdamW. A chat model has replay.
   pooled RATE PASSES   the same on one machine with all records
 
@@ -21,8 +22,8 @@ Results are appended to a file as they arrive, and a later run omits those that 
 
 import argparse
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 from math import ceil
 from operator import itemgetter
@@ -35,19 +36,24 @@ from benchmarks import invented_facts, testbed
 from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
 from benchmarks.common.unpadded_work import UnpaddedWork
+from benchmarks.real_federation import Site, run_federation
 from benchmarks.site_model_tables import CHAT_MODEL
 from benchmarks.testbed_runs import HOLDOUT, federate, pairs_by_site, trained_alone
 from benchmarks.testbed_sites import GLOBAL_RANK, Testbed, as_chat, load_chats, load_splits
 from benchmarks.unseen_questions import UNSEEN
 from raflora.common.recipe.defaults import RECIPE_5
+from raflora.common.system.digests import digest_of_file
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.watching.verdict import ended_too_early
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.data.population import SimulatedClient, pooled_client
 from raflora.simulation.engine.local_pass import SimulatedSite
 from raflora.simulation.engine.personalization import rounds_of
+from raflora.worker.agent.identifier_results import identifier_test_lines
 from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter, plan_for, untrained
 from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.personalization.site_model import SiteModel, global_copy, site_model
+from raflora.worker.peft_format import WEIGHTS_FILE, read_peft_folder
 from raflora.worker.scoring.general_questions import QUESTIONS
 from raflora.worker.trainer.general_chat import general_chat
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate
@@ -57,6 +63,7 @@ from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer.tasks.task import tokenizer_in
 
 _CLINICS_RANK = 16
+_REAL_RANKS = (16, 8, 4)
 _ANSWER_TOKENS = 32
 
 _Figures = dict[str, Any]  # under "right", the share of each site's facts
@@ -66,6 +73,7 @@ _Figures = dict[str, Any]  # under "right", the share of each site's facts
 class _Study:
     bed: Testbed
     figures: Callable[[SiteAdapter], _Figures]
+    chats: Mapping[str, Sequence[dict[str, Any]]] = field(default_factory=dict)  # each clinic's file
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -86,7 +94,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
             else:
                 setting, study = {"model": testbed.MODEL, "facts": given.facts}, _lists(seed, given.facts, Path(folder))
             setting = {"source": given.source, **setting, "seed": seed}
-            rows = run_missing_arms(given.results, setting, given.arms, partial(_run, study, seed))
+            rows = run_missing_arms(
+                given.results, setting, given.arms, partial(_run, study, seed, given.results.parent)
+            )
     setting_of = itemgetter("source", "facts", "arm", "seed")
     table = [[*map(str, setting_of(row)), *map(_percent, shares_in(row))] for row in rows]
     print_table(("source", "facts", "arm", "seed", "own", "others'"), table)
@@ -109,7 +119,7 @@ def _percent(share: float) -> str:
     return f"{100 * share:.0f} %"
 
 
-def _run(study: _Study, seed: int, arm: str) -> dict[str, Any]:
+def _run(study: _Study, seed: int, runs: Path, arm: str) -> dict[str, Any]:
     """Return the figures of the model that all sites share, if there is one, and of each site's that differs."""
     sites = study.bed.sites
     rank = sites[0].rank
@@ -118,6 +128,8 @@ def _run(study: _Study, seed: int, arm: str) -> dict[str, Any]:
             return {"global": study.figures(untrained(study.bed.work.spec, rank=rank, global_rank=rank)), "sites": {}}
         case ["default", *words]:
             return _federated(study, [f"rounds.seed={seed}", *words])
+        case ["real"] if study.chats:
+            return _real(study, runs / f"clinics-{seed}")
         case ["alone", rate, passes]:
             return {"sites": {site.client_id: _baseline(study, site, float(rate), int(passes)) for site in sites}}
         case ["pooled", rate, passes]:
@@ -155,6 +167,33 @@ def _federated(study: _Study, words: Sequence[str]) -> dict[str, Any]:
         "training_seconds": seconds,
         "global": study.figures(received),
         "sites": sites,
+    }
+
+
+def _real(study: _Study, folder: Path) -> dict[str, Any]:
+    sites = [Site(name, chats, rank) for (name, chats), rank in zip(study.chats.items(), _REAL_RANKS, strict=True)]
+    started = time.monotonic()
+    status = run_federation(folder, sites, ["--model", CHAT_MODEL])
+    seconds = round(time.monotonic() - started)
+
+    def figures(model: SiteModel | None) -> _Figures:
+        assert model is not None
+        adapter, scaling = read_peft_folder(model.folder)
+        assert scaling == 1
+        return study.figures(SiteAdapter(adapter, {}))
+
+    own = {site.name: site_model(folder / site.name) for site in sites}
+    copy = global_copy(folder / sites[0].name)
+    assert copy is not None
+    digest = digest_of_file(copy.folder / WEIGHTS_FILE)
+    return {
+        "rounds": status["round"],
+        "wall_seconds": seconds,
+        "tests": {site.name: identifier_test_lines(folder / site.name, digest) for site in sites},
+        "global": figures(copy),
+        "sites": {
+            name: figures(model) for name, model in own.items() if model and model.record.site_adapter != Kept.TOGETHER
+        },
     }
 
 
@@ -200,7 +239,7 @@ def _clinics(seed: int) -> _Study:
             "wrong_facts": {each.text: wrong[each.text] for each in clinics.facts if each.text in wrong},
         }
 
-    return _Study(bed, figures)
+    return _Study(bed, figures, chats)
 
 
 if __name__ == "__main__":

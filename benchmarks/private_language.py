@@ -4,11 +4,12 @@ The six industries of MultiDoGO train all blocks of the testbed (testbed.py). Th
 original test records. An arm is one of
 
   base            no training; it also scores each site's most frequent training answer
-  default         what `raflora init` writes, at rank 32
-  deidentified    the same, after `raflora deidentify` on the training records
+  default         what `raflora init` writes, at rank 32, on the records as they are
+  deidentified    the same, after each site's worker has replaced the identifiers in its training records
   own-noise       what `raflora init --epsilon 8` writes, where a record is a person
   shared-noise    the same, where each site adds only a part of the noise
 
+The second and the third take the words of testbed_runs.py, such as `rounds.seed=1`, which also draw the invented values.
 With a number after them, the last two estimate each round's sum from about so many records. Such a run has the noise of
 all records but noisier gradients, so it understates the result, and it has no privacy guarantee.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
@@ -19,8 +20,10 @@ import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from hashlib import sha256
+from itertools import groupby
 from math import ceil
-from operator import ne
+from operator import attrgetter, ne
 from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory
@@ -28,11 +31,12 @@ from typing import Any
 
 import numpy as np
 from torch.nn.attention import SDPBackend, sdpa_kernel
+from transformers import AutoTokenizer
 
 from benchmarks import testbed
 from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
-from benchmarks.identifiers import PREDICTIONS, Detectors, pairs_of
+from benchmarks.identifiers import pairs_of
 from benchmarks.real_sources import Record, multidogo
 from benchmarks.testbed_runs import federate, pairs_by_site
 from benchmarks.testbed_sites import GLOBAL_RANK, TASK, Testbed, load_splits
@@ -46,7 +50,13 @@ from raflora.simulation.clients.local_work import SumTask, SumWork
 from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
 from raflora.simulation.experiment import PrivacySection
 from raflora.simulation.presets import preset_settings
+from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import Reading
+from raflora.worker.data.site.splitting import SiteHistory
+from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.quiet import silence_libraries
+from raflora.worker.trainer.site_identifiers import SiteIdentifiers
+from raflora.worker.trainer.tasks.withheld import without_withheld
 
 _EPSILON = 8.0
 _VALIDATION = 600  # records
@@ -78,9 +88,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--records", type=int, default=2000, help="at all sites together")
     parser.add_argument("--arms", nargs="*", default=_ARMS)
     parser.add_argument("--results", type=Path, default=Path("runs/private-language.jsonl"))
-    parser.add_argument(
-        "--predictions", type=Path, default=PREDICTIONS, help="the cache of the identifiers' classifier"
-    )
     given = parser.parse_args(arguments)
     silence_libraries()
     set_up_logs("text", "error")
@@ -94,9 +101,10 @@ def _run(given: argparse.Namespace, arm: str) -> dict[str, Any]:
     train, *held_out = multidogo(given.data)
     original = [each for each, pair in zip(train, pairs_of(train), strict=True) if testbed.is_short(pair)]
     original = original[: given.records]
-    trained = Detectors(given.predictions).replace(original) if arm.startswith("deidentified") else original
+    original.sort(key=attrgetter("site"))
+    trained, untrained = _replaced(original, arm) if "deidentified" in arm else (original, [])
     with TemporaryDirectory() as folder:
-        bed = _load(trained, *held_out, folder=Path(folder))
+        bed = _load(trained, *held_out, folder=Path(folder), untrained=untrained)
         match arm.split():
             case ["base"]:
                 return _figures(bed, initial_adapter(bed.work.spec, 1, 0)) | {"constant": _constant_share(bed)}
@@ -109,12 +117,36 @@ def _run(given: argparse.Namespace, arm: str) -> dict[str, Any]:
     raise SystemExit(f"{arm!r} is no arm; see --help")
 
 
-def _load(train: Sequence[Record], validation: Sequence[Record], test: Sequence[Record], *, folder: Path) -> Testbed:
+def _replaced(records: Sequence[Record], arm: str) -> tuple[list[Record], list[set[int]]]:
+    """Return the records as their sites' workers train them, and the places of the tokens that are no targets."""
+    tokenizer = AutoTokenizer.from_pretrained(testbed.MODEL)
+    reading = Reading(TASK, (), 0, is_independent=False)
+    identifiers = SiteIdentifiers(DataConfig(), ModelConfig(path=""), reading, SiteHistory())
+    search = replace(identifiers.search(), secret=sha256(arm.encode()).digest())
+    new: list[Row] = []
+    for site, own in groupby(records, attrgetter("site")):
+        rows = [Row(site, Path(), {"prompt": each.prompt, "response": each.response}) for each in own]
+        with search.run(rows) as found:
+            new += [found.changed.get(number, row) for number, row in enumerate(rows)]
+    replaced = [Record(row.where, row["prompt"], row["response"]) for row in new]
+    tokens = [[*prompt, *response] for prompt, response in pairs_of(replaced)]
+    labels = (without_withheld(row, tokenizer, ids, ids) for row, ids in zip(new, tokens, strict=True))
+    return replaced, [{place for place, label in enumerate(own) if label < 0} for own in labels]
+
+
+def _load(
+    train: Sequence[Record],
+    validation: Sequence[Record],
+    test: Sequence[Record],
+    *,
+    folder: Path,
+    untrained: Sequence[set[int]],
+) -> Testbed:
     sites = sorted({each.site for each in train})
     splits = [pairs_of([each for each in train if each.site == site]) for site in sites]
     for held_out in (pairs_by_site(testbed.MODEL, validation, _VALIDATION), pairs_by_site(testbed.MODEL, test)):
         splits += [held_out[site] for site in sites]
-    return load_splits(splits, dict.fromkeys(sites, GLOBAL_RANK), folder)
+    return load_splits(splits, dict.fromkeys(sites, GLOBAL_RANK), folder, untrained=untrained)
 
 
 def _private_adapter(bed: Testbed, privacy: PrivacySection, sample: int = 0) -> Adapter:

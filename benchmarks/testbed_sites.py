@@ -1,9 +1,9 @@
 """Sites that train the testbed (testbed.py), or the chat model as it is published."""
 
 import json
-from collections.abc import Mapping, Sequence, Sized
+from collections.abc import Collection, Mapping, Sequence, Sized
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from itertools import pairwise, zip_longest
 from pathlib import Path
 from statistics import mode
 from tempfile import TemporaryDirectory
@@ -16,9 +16,10 @@ from benchmarks.site_model_tables import CHAT_MODEL
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.data.loading import load_data
+from raflora.worker.data.loading import Example, load_data
 from raflora.worker.trainer.activation_cache import keep_frozen
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
+from raflora.worker.trainer.tasks.withheld import IGNORED
 from raflora.worker.trainer_protocol import ModelOrder
 
 TASK = "causal-lm"
@@ -47,8 +48,12 @@ def load_splits(
     targets: Sequence[str] = (),
     *,
     work: type[TorchWork] = TorchWork,
+    untrained: Sequence[Collection[int]] = (),
 ) -> Testbed:
-    """Save the model in `folder`, and load it. `splits` has the sites' training, then validation, then test records."""
+    """Save the model in `folder`, and load it. `splits` has the sites' training, then validation, then test records.
+
+    `untrained` has the places of the tokens that are no targets, for each of the first records.
+    """
     pairs = [pair for split in splits for pair in split]
     testbed.save_model(pairs, folder / "model", base_model)
     file = folder / "records.jsonl"
@@ -61,6 +66,8 @@ def load_splits(
     if targets:
         preparation, loaded = keep_frozen(model, preparation, replace(loaded, test=()))
     examples = loaded.train
+    if any(untrained):
+        examples = [_without(each, places) for each, places in zip_longest(examples, untrained, fillvalue=())]
     assert len(examples) == len(pairs), "the sites are ranges of the records"
     return Testbed(work(model, Examples(examples, (), preparation.collator)), _sites_of(splits, ranks), pairs)
 
@@ -82,6 +89,10 @@ def load_chats(splits: Sequence[Sequence[Mapping[str, Any]]], ranks: Mapping[str
 def as_chat(question: str, answer: str) -> dict[str, Any]:
     """Return a record with one turn of each side."""
     return {"messages": [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]}
+
+
+def _without(example: Any, places: Any) -> Example:
+    return {**example, "labels": [IGNORED if at in places else label for at, label in enumerate(example["labels"])]}
 
 
 def _sites_of(splits: Sequence[Sized], ranks: Mapping[str, int]) -> list[SimulatedClient]:

@@ -1,21 +1,18 @@
-"""`raflora deidentify` from file to file, its private folder, and the warning before training."""
+"""`raflora deidentify` from file to file, and its private folder."""
 
 import json
-import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 import torch
-from tokenizers import Tokenizer, models, pre_tokenizers
-from transformers import BertConfig, BertForTokenClassification, PreTrainedTokenizerFast
+from identifier_classifier import tiny_identifier_classifier
 
-from raflora.cli.joining.preview import record_lines
 from raflora.cli.main import main
 from raflora.common.system.environment import current_environment
 from raflora.worker.agent.stored_texts import delete_texts, delete_texts_before_opt_outs
-from raflora.worker.config import DataConfig, WorkerConfig
+from raflora.worker.config import DataConfig
 from raflora.worker.data.loading import PreparedExamples, load_data
 from raflora.worker.data.site.splitting import SiteHistory
 from raflora.worker.data.site.used_records import UsedRecords
@@ -37,18 +34,7 @@ def _in_a_folder(tmp_path, monkeypatch):
 
 @pytest.fixture(scope="module")
 def classifier(tmp_path_factory):
-    """A BERT of 32 positions whose weights mark the word zork as a patient."""
-    folder = tmp_path_factory.mktemp("classifier")
-    words = Tokenizer(models.WordLevel({"[PAD]": 0, "[UNK]": 1, "Zork": 2}, unk_token="[UNK]"))  # noqa: S106
-    words.pre_tokenizer = pre_tokenizers.Whitespace()
-    PreTrainedTokenizerFast(tokenizer_object=words, pad_token="[PAD]").save_pretrained(folder)  # noqa: S106
-    sizes = {"vocab_size": 3, "hidden_size": 2, "num_hidden_layers": 0, "num_attention_heads": 1}
-    labels = dict(enumerate(["O", "B-PATIENT", "B-HOSP"]))
-    model = BertForTokenClassification(BertConfig(**sizes, max_position_embeddings=32, id2label=labels))
-    model.bert.embeddings.word_embeddings.weight.data = torch.tensor([[9.0, 0], [9, 0], [0, 9]])
-    model.classifier.weight.data = torch.tensor([[9.0, 0], [0, 9], [0, 0]])
-    model.save_pretrained(folder)
-    return folder
+    return tiny_identifier_classifier(tmp_path_factory.mktemp("classifier"))
 
 
 def chat(question, answer, **more):
@@ -235,7 +221,7 @@ def test_an_interrupted_run_leaves_no_result_and_goes_on_where_it_stopped(classi
 
     def interrupted(rows, doing, _total):
         for number, row in enumerate(rows):
-            if (doing, number) == ("searching", 3):
+            if (doing, number) == ("searching for identifiers", 3):
                 raise KeyboardInterrupt
             yield row
 
@@ -272,26 +258,6 @@ def test_originals_whose_persons_are_unknown_do_not_outlast_an_opt_out():
     data = DataConfig(train="clean.jsonl", group_column="patient_id", opt_out=Path("opt-outs.txt"))
     delete_texts_before_opt_outs(Path(), data)
     assert list(PRIVATE.iterdir()) == []
-
-
-def warnings_for(name, task="causal-lm", labels=()):
-    site = WorkerConfig.model_validate({"data": {"train": name}, "model": {"path": "?"}, "state_dir": "."})
-    return [line for line in record_lines(site, task, labels, may_group=True)[1] if "identifiers" in line]
-
-
-def test_joining_warns_of_identifiers_unless_the_command_wrote_exactly_this_file():
-    (warning,) = warnings_for(write([*patients(), chat("Hi", "Hello", patient_id="48213777")]))
-    assert warning.startswith("! 4 of 5 records seem to hold identifiers (names: 4, phone numbers: 4; first: in.jsonl")
-    assert warning.endswith("raflora deidentify in.jsonl --out clean.jsonl")
-    deidentify("in.jsonl")
-    assert warnings_for(shutil.copy("clean.jsonl", "copy.jsonl")) == []
-    Path("copy.jsonl").write_text(json.dumps(patients()[0]) + "\n" + Path("clean.jsonl").read_text())
-    assert len(warnings_for("copy.jsonl")) == 1
-
-
-def test_joining_does_not_warn_for_a_model_that_writes_no_text():
-    source = write([{"text": "Call 555-0142", "label": label} for label in ("no", "yes")])
-    assert warnings_for(source, "sequence-classification", ("no", "yes")) == []
 
 
 def test_a_site_that_has_trained_on_the_originals_is_told_when_it_switches_files():

@@ -36,7 +36,7 @@ from raflora.worker.deidentification.sealed_files import SealedFiles, sealed_amo
 from raflora.worker.deidentification.site_report import lines_of, site_page
 from raflora.worker.deidentification.site_search import SiteSearch
 from raflora.worker.deidentification.value_lists import kept_values, listed_values
-from raflora.worker.readers.rows import DataError
+from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.readers.source_digest import files_stamp
 from raflora.worker.trainer.model.base_model import device_of, resolve_folder
 from raflora.worker.trainer.tasks.task import ModelError
