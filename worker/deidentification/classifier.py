@@ -5,6 +5,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+import tokenizers
 import torch
 from transformers import AutoConfig, AutoModelForTokenClassification, AutoTokenizer
 
@@ -50,7 +51,7 @@ class TokenClassifier:
         """A text that changes whenever the predictions may."""
         files = sorted(file for file in self._folder.iterdir() if file.is_file())
         stamps = [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in files]
-        return ascii([stamps, self._replaced, _WINDOW_TOKENS])
+        return ascii([stamps, self._replaced, _WINDOW_TOKENS, tokenizers.__version__])
 
     def predict(self, texts: Sequence[str]) -> list[list[Prediction]]:
         """Return each text's marked tokens. A token in two windows has a prediction from each. Raises ConfigError."""

@@ -19,6 +19,7 @@ from raflora.worker.deidentification.findings import Kind
 from raflora.worker.deidentification.lexicon import DEFAULT_LOCALE, lexicon_of
 from raflora.worker.deidentification.names import names_after_first_names
 from raflora.worker.deidentification.patterns import pattern_findings
+from raflora.worker.deidentification.person_columns import person_columns
 from raflora.worker.deidentification.phrases import Words
 from raflora.worker.readers.decoding import leaves_of, value_at
 from raflora.worker.readers.layouts import layout_of
@@ -51,7 +52,7 @@ class Columns:
 def columns_in(rows: Sequence[Row], config: DataConfig, named: Sequence[str]) -> Columns:
     """Decide by the first records. `named` has entries such as "carer" or "carer=name". Raises ConfigError."""
     names = contents.column_names(rows)
-    site_named = dict(_parsed(entry, rows) for entry in named)
+    site_named: dict[str, Kind | None] = dict(_parsed(entry, rows) for entry in named)
     chosen = {key: str(getattr(config, key)) for key in config.model_fields_set if key.endswith("_column")}
     for key, name in chosen.items():
         if all(value_at(row.values, name) is None and name not in row.values for row in rows):
@@ -65,6 +66,9 @@ def columns_in(rows: Sequence[Row], config: DataConfig, named: Sequence[str]) ->
         trained |= {layout.messages, *layout.contexts}
         is_label = layout.response == chosen.get("label_column") or _is_target_class(rows, layout.response)
         trained |= {layout.prompt, layout.response} if layout.is_pair and not is_label else set()
+    unnamed = {*chosen.values(), *config.ignore_columns} - {config.group_column}
+    persons = [name for name in person_columns(rows) if name not in {*trained, *unnamed, *LABEL_KEYS}]
+    site_named = {**dict.fromkeys(persons, Kind.NAME), **site_named}
     config = _with_groups(rows, config, trained)
     kept = {name: what for name in names if name not in {*trained, *site_named} and (what := _content(rows, name))}
     kept |= {

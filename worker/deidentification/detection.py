@@ -4,29 +4,33 @@ What is found once is found wherever the document repeats it. All of it is pure.
 """
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from raflora.worker.deidentification.dates import dates_in
 from raflora.worker.deidentification.document import Document
-from raflora.worker.deidentification.findings import UNSPACED, WORD, Detector, Finding, Kind, folded, united
+from raflora.worker.deidentification.findings import UNSPACED, WORD, Detector, Finding, Kind, united
 from raflora.worker.deidentification.labels import Prediction
-from raflora.worker.deidentification.lexicon import DEFAULT_LOCALE, Lexicon, lexicon_of
+from raflora.worker.deidentification.lexicon import DEFAULT_LOCALE, lexicon_of
+from raflora.worker.deidentification.mentions import is_used_as_name, mentions_of
 from raflora.worker.deidentification.names import (
-    is_eponym_or_drug,
+    labeled_names,
     name_parts,
     names_after_first_names,
+    with_last_name,
     without_common_end,
 )
-from raflora.worker.deidentification.numbers import codes_without_digits, is_quantity
+from raflora.worker.deidentification.numbers import codes_without_digits
 from raflora.worker.deidentification.patterns import is_birth_date, pattern_findings
 from raflora.worker.deidentification.phrases import Phrases, Words, key_of
 from raflora.worker.deidentification.predicted import predicted_findings
+from raflora.worker.deidentification.tables import quantity_cells, table_findings
 
 THRESHOLD = 0.1  # of a token's probability; chosen by `python -m benchmarks.identifiers thresholds`
 _SHORTEST_REPEAT = 4  # characters of a value that is no name
+_SHORTEST_DATE = 6  # and of a date, since 03/14 and 19th are often none
 _LONGEST_REPEAT = 200
-_NOT_A_NAME = re.compile(r" (?:you|I|we|it|he|she|they|the|this|that|my|[0-9]+)\b")  # after Will or May
+_LONE_NUMBER = re.compile(r"(?<![\w.,-])(?<!\d )\d{3,}+(?![ .,-]?\d)")
 
 
 @dataclass(frozen=True)
@@ -54,18 +58,35 @@ def find_identifiers(
     words = Words(text)
     lexicon = lexicon_of(search.locale)
     kept = _kept_ranges(words, search.kept)
-    found = [*fields, *_occurrences(words, search.listed, lexicon, Detector.SITE)]
+    quantities = quantity_cells(text)
+
+    def unkept(findings: Iterable[Finding]) -> list[Finding]:
+        others = (
+            each for each in findings if each.detector is Detector.SITE or (each.start, each.end) not in quantities
+        )
+        return list(_unkept((line for each in others for line in document.lines_of(each)), text, kept))
+
+    def repeats(findings: Sequence[Finding]) -> list[Finding]:
+        own = [(text[each.start : each.end], each.kind) for each in findings]
+        return unkept(mentions_of(words, Phrases(_repeated([*known, *own])), lexicon, Detector.REPEAT))
+
+    known = list(known)
+    lone = {number[0] for number in _LONE_NUMBER.finditer(text)}
     guessed = [without_common_end(text, each, lexicon) for each in pattern_findings(text)]
-    guessed += names_after_first_names(words, lexicon)
+    for each in names_after_first_names(words, lexicon):
+        if " " in text[each.start : each.end] or is_used_as_name(text, each.start, each.end, lexicon, is_own=True):
+            guessed.append(each)
+    guessed += [*labeled_names(text, lexicon), *table_findings(text, lexicon), *codes_without_digits(text)]
     guessed += predicted_findings(words, predictions, search.threshold, lexicon)
-    guessed += codes_without_digits(text)
-    guessed = [each for each in guessed if each.kind is not Kind.DATE or _is_sure_date(text, each)]
-    found = list(_unkept((line for each in (*found, *guessed) for line in document.lines_of(each)), text, kept))
-    values = known_values([*known, *((text[each.start : each.end], each.kind) for each in found)])
-    repeats = [*_occurrences(words, Phrases(values), lexicon, Detector.REPEAT), *_user_names(words, values)]
-    if found or repeats:  # a date in a record about a person is that person's
-        repeats += [Finding(*date.span(), Kind.DATE) for date in dates_in(text)]
-    found += _unkept((line for each in repeats for line in document.lines_of(each)), text, kept)
+    guessed = [each for each in guessed if _is_sure(text, each)]
+    found = unkept([*fields, *mentions_of(words, search.listed, lexicon, Detector.SITE), *guessed])
+    found = [part for each in found for part in _separate_numbers(text, each, lone)]
+    found += repeats(found)
+    if found or known:  # a date in a record about a person is that person's
+        completed = [with_last_name(text, each, lexicon) for each in united(found)]
+        doubted = [part for each in _in_doubt(text, found) for part in _separate_numbers(text, each, lone)]
+        more = {*unkept([*completed, *doubted])} - {*found}
+        found += [*more, *repeats([*found, *more])] if more else []
     return united(found)
 
 
@@ -76,9 +97,7 @@ def known_values(values: Iterable[tuple[str, Kind]]) -> dict[str, Kind]:
         if len(value) > _LONGEST_REPEAT:
             continue
         if kind is Kind.NAME:
-            parts = name_parts(value)
-            found |= {key_of(part): kind for part in parts if len(part) > 1}
-            found |= {key_of(" ".join(each)): kind for each in (parts, parts[::-1]) if parts[1:]}
+            found |= dict.fromkeys(_name_keys(value), kind)
         elif len(key := key_of(value)) >= _SHORTEST_REPEAT:
             found[key] = kind
     return found
@@ -87,45 +106,65 @@ def known_values(values: Iterable[tuple[str, Kind]]) -> dict[str, Kind]:
 def kind_by_form(value: str) -> Kind:
     """Return the kind of a value that is known to be an identifier."""
     whole = (each.kind for each in united(pattern_findings(value)) if 2 * (each.end - each.start) > len(value))
-    if next(dates_in(value), None):
+    if not value.isdecimal() and any(dates_in(value)):
         return Kind.DATE
     return next(whole, Kind.NUMBER if re.search(r"\d", value) else Kind.NAME)
 
 
-def _is_sure_date(text: str, date: Finding) -> bool:
-    """Return whether a date identifies without another identifier. "Next Friday" and "in 2019" never do."""
-    if is_birth_date(text, date.start):
-        return re.search(r"\d", text[date.start : date.end]) is not None
-    return date.detector is Detector.CLASSIFIER and any(dates_in(text[date.start : date.end]))
+def _is_sure(text: str, finding: Finding) -> bool:
+    """Return whether a finding identifies without another one. "Next Friday" and "in 2019" never do."""
+    if finding.kind is not Kind.DATE:
+        return True
+    value = text[finding.start : finding.end]
+    if is_birth_date(text, finding.start):
+        return re.search(r"\d", value) is not None
+    return finding.detector is Detector.CLASSIFIER and any(dates_in(value))
 
 
-def _occurrences(words: Words, values: Phrases[Kind], lexicon: Lexicon, detector: Detector) -> Iterator[Finding]:
-    """Yield the known values. One word of a name must be capitalized if it is a common word too."""
-    text = words.text
-    for start, end, kind in values.find(words):
-        value = text[start:end]
-        if kind is Kind.NAME and WORD.fullmatch(value) and not UNSPACED.match(value):
-            if folded(value) in lexicon.common and (value.islower() or _NOT_A_NAME.match(text, end)):
-                continue
-            # In a record about Mr. Quill, "Quill's disease" is his. A site's list has the names of all records.
-            is_own = detector is Detector.REPEAT and text.startswith("'s ", end)
-            if text.startswith("'t", end) or (not is_own and is_eponym_or_drug(text, start, end, by_ending=False)):
-                continue
-        if not (value.isdecimal() and len(value) <= _SHORTEST_REPEAT and is_quantity(text, start, end)):
-            yield Finding(start, end, kind, detector)
+def _separate_numbers(text: str, finding: Finding, lone: Collection[str]) -> list[Finding]:
+    """Divide "4821 7730" into two numbers if the text has the first of them alone too."""
+    parts = text[finding.start : finding.end].split(" ")
+    if len(parts) == 1 or parts[0] not in lone or not all(map(str.isdecimal, parts)):
+        return [finding]
+    return [
+        replace(finding, start=each.start(), end=each.end()) for each in WORD.finditer(text, finding.start, finding.end)
+    ]
 
 
-def _user_names(words: Words, values: Mapping[str, Kind]) -> Iterator[Finding]:
-    """Yield the words that are made of a known name, such as adalee or alee77."""
-    names = [key for key, kind in values.items() if kind is Kind.NAME]
-    joined = {key.replace(" ", "") for key in names if " " in key}
-    for index, key in enumerate(words.keys if names else ()):
-        start, end = words.found[index].span()
-        if words.text[end : end + 1].isdecimal() and key.isalpha():
-            if any(name in key and len(key) <= len(name) + (1 if len(name) < 4 else 12) for name in names):
-                yield Finding(start, words.found[index + 1].end(), Kind.LOGIN, Detector.REPEAT)
-        elif key in joined:
-            yield Finding(start, end, Kind.LOGIN, Detector.REPEAT)
+def _in_doubt(text: str, found: Sequence[Finding]) -> Iterator[Finding]:
+    """Yield the dates and the short numbers of a text about a person. A known number is no date."""
+    numbers = {
+        text[each.start : each.end]
+        for each in found
+        if each.kind is Kind.NUMBER and each.detector is not Detector.CLASSIFIER
+    }
+    for each in pattern_findings(text, is_personal=True):
+        if each.kind is Kind.NUMBER or (each.kind is Kind.DATE and text[each.start : each.end] not in numbers):
+            yield each
+
+
+def _repeated(values: Sequence[tuple[str, Kind]]) -> dict[str, Kind]:
+    """Return the keys that are searched for in a person's own record, where even three digits tell something."""
+    keys: dict[str, Kind] = {
+        key_of(value): kind for value, kind in values if kind is Kind.NUMBER and len(key_of(value)) == 3
+    }
+    keys |= known_values(values)
+    return {key: kind for key, kind in keys.items() if kind is not Kind.DATE or len(key) >= _SHORTEST_DATE}
+
+
+def _name_keys(name: str) -> Iterator[str]:
+    """Yield a name's parts, the whole in both orders, and O'Neil or Al-Amin as one word."""
+    if UNSPACED.match(name):
+        parts = name.replace("・", " ").split()
+        if len(parts) == 1 and len(name) in (3, 4) and name >= "\u3400":  # a family name, and two characters
+            parts = [name[:-2], name[-2:]]
+        singles = [part for part in parts if len(WORD.findall(part)) > 1]
+    else:
+        parts = name_parts(name)
+        singles = [part for part in parts if len(part) > 1]
+        singles += [re.sub("['-]", "", each) for each in name.split() if re.fullmatch(r"\w+['-]\w\w+", each)]
+    yield from map(key_of, singles)
+    yield from (key_of(" ".join(each)) for each in (parts, parts[::-1]) if parts[1:])
 
 
 def _kept_ranges(words: Words, kept: Phrases[bool]) -> list[tuple[int, int]]:

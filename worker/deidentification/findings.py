@@ -7,11 +7,17 @@ from enum import StrEnum
 from unicodedata import combining, normalize
 
 # Scripts without spaces, and Korean with its attached particles, count each character as a word.
-_UNSPACED = "\u3041-\u3096\u30a1-\u30ff\u3400-\u9fff\uac00-\ud7a3"
-_VOWEL_SIGNS = "\u0300-\u036f\u0900-\u0963\u0981-\u09e3\u0b82-\u0bd7\u0e31-\u0e4e"  # which are no letters to `re`
+_UNSPACED = "\u0e01-\u0e4e\u0e81-\u0ecd\u1000-\u103f\u1780-\u17d3\u3041-\u3096\u30a1-\u30ff\u3400-\u9fff\uac00-\ud7a3"
+# These are no letters to `re`.
+_VOWEL_SIGNS = "\u0300-\u036f\u05b0-\u05bd\u05c1\u05c2\u064b-\u065f\u0900-\u0963\u0981-\u09e3\u0b82-\u0bd7"
 LETTER = rf"[^\W\d_{_UNSPACED}]"
-WORD = re.compile(rf"\d+|{LETTER}+(?:[{_VOWEL_SIGNS}]+{LETTER}*)*|[{_UNSPACED}]")
+WORD = re.compile(rf"\d+|{LETTER}+(?:[{_VOWEL_SIGNS}]+{LETTER}*)*|[{_UNSPACED}](?:(?!\w)[{_UNSPACED}])*")
 UNSPACED = re.compile(f"[{_UNSPACED}]")
+_PLAIN_LETTERS: dict[int, int | str] = {  # those that Unicode does not decompose, and katakana as hiragana
+    **str.maketrans("ıłøđðħ", "iloddh"),
+    **str.maketrans({"æ": "ae", "œ": "oe", "þ": "th"}),
+    **{code: code - 0x60 for code in range(0x30A1, 0x30F7)},
+}
 
 
 class Kind(StrEnum):
@@ -74,8 +80,8 @@ def folded(word: str) -> str:
     """Return a word without case and accents, as all of its spellings share it."""
     if word.isascii():
         return word.lower()
-    plain = word.casefold().replace("ä", "ae").replace("ö", "oe").replace("ü", "ue")
-    return normalize("NFC", "".join(char for char in normalize("NFKD", plain) if not combining(char)))
+    plain = "".join(char for char in normalize("NFKD", word.casefold()) if not combining(char))
+    return normalize("NFC", plain.translate(_PLAIN_LETTERS))
 
 
 def edited(text: str, edits: list[Edit]) -> str:

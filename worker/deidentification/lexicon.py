@@ -13,6 +13,7 @@ from faker.config import AVAILABLE_LOCALES
 
 from raflora.common.errors import ConfigError
 from raflora.worker.deidentification.findings import WORD, folded
+from raflora.worker.deidentification.word_lists import ALSO_NAMES, FUNCTION_WORDS
 
 DEFAULT_LOCALE = "en_US"
 _NAME_LOCALES = ("en_US", "en_GB", "en_IN", "de_DE", "fr_FR", "es_ES", "it_IT", "nl_NL", "pl_PL", "pt_BR", "tr_TR")
@@ -30,6 +31,8 @@ _NO_PERSONS = frozenset(  # first names that more often stand for a place, a bra
     {"austin", "brooklyn", "carolina", "chad", "charlotte", "cheyenne", "christian", "dakota", "dallas", "devon"}
     | {"georgia", "israel", "jordan", "madison", "mercedes", "savannah", "sierra", "sydney", "victoria", "virginia"}
 )
+_ENDINGS = ("s", "es", "d", "ed", "ing", "ly")
+_SHORTEST_STEM = 4
 _FEWEST = 20  # names in a list from which replacements are drawn
 
 
@@ -60,20 +63,28 @@ class Lexicon:
         """Return whether a folded word is a first or a last name."""
         return self.is_given_name(key) or key in self.last
 
+    def may_be_name(self, key: str) -> bool:
+        """Return whether a folded word is a known name, or no ordinary word."""
+        return key not in FUNCTION_WORDS and (self.is_name(key) or key in ALSO_NAMES or not self.is_ordinary(key))
+
+    def is_ordinary(self, key: str) -> bool:
+        """Return whether a folded word, or its stem, is an ordinary word. It may be a name too."""
+        stems = (key.removesuffix(ending) for ending in _ENDINGS if len(key) - len(ending) >= _SHORTEST_STEM)
+        return any(each in self.common or each in ALSO_NAMES for each in (key, *stems))
+
 
 def check_locale(locale: str) -> None:
-    """Raise ConfigError if Faker lacks the locale."""
+    """Raise ConfigError if Faker lacks the locale, or has no names in its language."""
     if locale not in AVAILABLE_LOCALES:
         similar = [each for each in AVAILABLE_LOCALES if each[:2] == locale[:2].lower()] or _NAME_LOCALES
         raise ConfigError(f"--locale {locale}: expected one of Faker's locales, such as {', '.join(similar)}")
+    names_of(locale)
 
 
 @cache
 def names_of(locale: str) -> Names:
-    """Return the names to draw from. A list that the locale lacks comes from its others, or from the default."""
+    """Return the names to draw from. A list that the locale lacks comes from its others. Raises ConfigError."""
     female, male, last, first = _name_lists(locale)
-    if len(first) < _FEWEST:
-        return names_of(DEFAULT_LOCALE)
     return Names(*(names if len(names) >= _FEWEST else first for names in (female, male, last)))
 
 
@@ -84,7 +95,7 @@ def lexicon_of(locale: str) -> Lexicon:
     female = {folded(name) for each in lists for name in each[0]}
     male = {folded(name) for each in lists for name in each[1]}
     last = {folded(name) for each in lists for name in each[2]}
-    words = _COMMON.split()
+    words = [*_COMMON.split(), *FUNCTION_WORDS]
     for each in (locale, *_WORD_LOCALES):
         lorem = _provider(each, "lorem")
         if lorem.__lang__ != "la":  # which stands in for a missing list
@@ -96,14 +107,24 @@ def lexicon_of(locale: str) -> Lexicon:
 
 @cache
 def _name_lists(locale: str) -> list[list[str]]:
-    person = _provider(locale, "person")
-    last = getattr(person, "unisex_last_names", person.last_names)  # where Faker keeps the Polish ones
-    lists = getattr(person, "first_names_female", ()), getattr(person, "first_names_male", ()), last, person.first_names
-    return [_single_words(names) for names in lists]
+    """Return the female, male, last and first names of the locale, or else of another one of its language."""
+    language = locale.partition("_")[0]
+    related = sorted(each for each in AVAILABLE_LOCALES if each.startswith(f"{language}_"))
+    for each in (locale, f"{language}_{language.upper()}", *related):
+        person = _provider(each, "person") if each in AVAILABLE_LOCALES else None
+        if person is None or person.__lang__.partition("_")[0] != language:  # Faker's stand-in is American
+            continue
+        female, male = (_single_words(getattr(person, f"first_names_{sex}", ())) for sex in ("female", "male"))
+        last = getattr(person, "unisex_last_names", person.last_names)  # where Faker keeps the Polish ones
+        first = _single_words(person.first_names)
+        first = first if len(first) >= _FEWEST else sorted({*female, *male})
+        if len(first) >= _FEWEST:
+            return [female, male, _single_words(last), first]
+    raise ConfigError(f"--locale {locale}: Faker has no names in this language; choose another, such as en_GB")
 
 
 def _single_words(names: Iterable[str]) -> list[str]:
-    return sorted({name for name in names if name.isalpha() or WORD.fullmatch(name)})
+    return sorted({name for name in names if WORD.sub("", name) == ""})
 
 
 def _provider(locale: str, name: str) -> Any:

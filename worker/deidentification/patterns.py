@@ -23,7 +23,6 @@ _ANNOUNCED_NAMES = (
     re.compile(
         rf"ame is(?:(?<=[Mm]y name is)|(?<=maiden name is)|(?<=ein Name is)t)(?P<name>(?:{NAME_PART.pattern}){{1,3}})"
     ),
-    re.compile(rf"Name:(?P<name> {CAPITALIZED},?(?:{NAME_PART.pattern}){{1,2}})"),
     re.compile(rf"patient(?P<name>(?: {CAPITALIZED}(?<![A-Z])){{2}})\b"),
 )
 _LOCAL_PART = re.compile(rf"(?:{LETTER}|[0-9_])(?:{LETTER}|[0-9_.%+'-]){{0,63}}$")
@@ -64,7 +63,8 @@ _POSTCODE = r"[A-Z]{1,2}[0-9][0-9A-Z]? [0-9][A-Z]{2}\b"
 _FLAT = r"(?:\.?,? (?i:apt|apartment|suite|unit|flat)\.? #?[0-9]{1,5}[A-Za-z]?)?"
 _AFTER_STREET = (
     rf"(?:\.?,? {{1,2}}(?:(?i:[a-z]{{2,20}}(?: [a-z]{{2,20}}){{0,2}},? [a-z]{{2}},? [0-9]{{5}}(?:-[0-9]{{4}})?)\b|"
-    rf"(?:{_TOWN},? )?{_POSTCODE}|{_TOWN}, [A-Z]{{2}}\b|(?:[A-Z]-)?[0-9]{{4,5}} {CAPITALIZED})|, {_TOWN}(?=[.,;\n]|$))?"
+    rf"(?:{_TOWN},? )?{_POSTCODE}|(?:[a-z]{{3,20}} ){{0,2}}(?i:{_POSTCODE})|"
+    rf"{_TOWN}, [A-Z]{{2}}\b|(?:[A-Z]-)?[0-9]{{4,5}} {CAPITALIZED})|, {_TOWN}(?=[.,;\n]|$))?"
 )
 _NAMED_STREET = rf"(?:{CAPITALIZED}\.?|[0-9]{{1,3}}(?i:st|nd|rd|th)|[NSEW]\.?)"
 _PLAIN_WORD = r"(?!(?:the|an?|on|in|of|to|at|by|my|and|or|mg|\w*(?:minute|hour|mile|block|day|year)s?) )[a-z]{3,20}"
@@ -73,6 +73,7 @@ _ADDRESSES = (
         rf"[0-9](?<![\w.,:$][0-9])[0-9]{{0,4}}[A-Za-z]?,? (?:(?:{_NAMED_STREET} ){{1,3}}(?i:{'|'.join(STREETS)})\b"
         rf"(?!\.? {CAPITALIZED}\b(?<=[a-z])(?!,| [A-Z]))|(?:{_NAMED_STREET} ){{1,3}}(?:Street|Road|Avenue|Lane)\b|"
         rf"(?:{_PLAIN_WORD} ){{1,2}}(?:street|st|avenue|ave|road|rd|blvd)\b|"
+        rf"(?:{_PLAIN_WORD} ){{1,2}}(?:{'|'.join(STREETS)})(?=,? (?:[a-z]{{3,20}},? ){{0,2}}(?i:{_POSTCODE}))|"
         rf"(?i:{'|'.join(STREET_BEGINNINGS[:4])}) (?:(?:de|du|des|la) |[dl]'){{0,2}}{_TOWN}){_FLAT}{_AFTER_STREET}"
     ),
     re.compile(
@@ -84,7 +85,8 @@ _ADDRESSES = (
     ),
 )
 _BIRTH = re.compile(
-    r"birth|\bborn\b|\bd\.?o\.?b\b|\bgeb(?:\.|oren|urts)|\* ?$|\bnée?\b|naissance|nacid|nacimiento|nascita|\bnat[oa]\b",
+    r"birth|\bborn\b|\bd\.?o\.?b\b|\bgeb(?:\.|oren|urts)|(?<![0-9)])(?<![0-9)] )\* ?$|"
+    r"\bnée?\b|naissance|nacid|nacimiento|nascita|\bnat[oa]\b",
     re.IGNORECASE,
 )
 _SECRET = re.compile(
@@ -95,8 +97,11 @@ _HOUSE_NUMBER = re.compile(rf"{_CAPITAL}[a-zß-ÿ]{{2,40}}+[.,]? ?[0-9]")
 _LOOK_BACK = 64  # characters
 
 
-def pattern_findings(text: str) -> list[Finding]:
-    """Return what the patterns find, which may overlap. Any date counts in a text that has another identifier."""
+def pattern_findings(text: str, *, is_personal: bool = False) -> list[Finding]:
+    """Return what the patterns find, which may overlap.
+
+    Any date, and a number in doubt, counts in a text that has another identifier or that `is_personal`.
+    """
     found = [*_emails(text)]
     for named in (each for pattern in _ANNOUNCED_NAMES for each in pattern.finditer(text)):
         if named[0].startswith("ame") or not text[named.start() - 1 : named.start()].isalpha():
@@ -105,9 +110,11 @@ def pattern_findings(text: str) -> list[Finding]:
         return found
     found += [Finding(*each.span("value"), Kind.LOGIN) for each in _SECRET.finditer(text)]
     found += _addresses(text)
-    dates = [Finding(*each.span(), Kind.DATE) for each in dates_in(text)]
-    found += numbers_in(_blanked(text, dates))
-    return [*found, *(date for date in dates if found or is_birth_date(text, date.start))]
+    dates = [Finding(*each.span(), Kind.DATE) for each in dates_in(text, with_partial=True)]
+    births = [date for date in dates if is_birth_date(text, date.start)]
+    without_dates = _blanked(text, dates)
+    is_personal = is_personal or bool(found or births or any(numbers_in(without_dates)))
+    return [*found, *numbers_in(without_dates, is_personal=True), *dates] if is_personal else []
 
 
 def is_birth_date(text: str, start: int) -> bool:

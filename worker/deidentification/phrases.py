@@ -3,9 +3,11 @@
 import re
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import Generic, TypeVar
 
 from raflora.worker.deidentification.findings import WORD, folded
+from raflora.worker.deidentification.spellings import Spellings
 
 Meaning = TypeVar("Meaning")
 _WIDEST_GAP = 3  # characters between two words of a value
@@ -35,6 +37,11 @@ class Phrases(Generic[Meaning]):
         self.meanings = meanings
         self._keys = sorted(meanings)
         self._beginnings = {key[:length] for key in meanings for length in (1, 2, 3)}
+
+    @cached_property
+    def spellings(self) -> Spellings:
+        """The other forms of the values that are one word."""
+        return Spellings(key for key in self._keys if " " not in key and not re.search(r"\d", key))
 
     def find(self, words: Words) -> Iterator[tuple[int, int, Meaning]]:
         """Yield the start, the end and the meaning of each occurrence."""

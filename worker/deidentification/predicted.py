@@ -9,13 +9,17 @@ from raflora.worker.deidentification.field_names import kind_of_field
 from raflora.worker.deidentification.findings import Detector, Finding, Kind, folded
 from raflora.worker.deidentification.labels import Prediction, kind_of_label
 from raflora.worker.deidentification.lexicon import Lexicon
-from raflora.worker.deidentification.names import is_eponym_or_drug, name_parts
+from raflora.worker.deidentification.names import is_company, is_eponym_or_drug, is_full_name, name_parts
 from raflora.worker.deidentification.numbers import is_quantity
+from raflora.worker.deidentification.patterns import PARTICLES, STREET_BEGINNINGS, STREET_ENDINGS, STREETS
 from raflora.worker.deidentification.phrases import Words
+from raflora.worker.deidentification.word_lists import FUNCTION_WORDS, ORGANIZATIONS
 
 _LIKELY = 0.5  # the score from which a word in lower case counts
 _SURE = 0.9  # and a common word, or a small number
 _SHORTEST = 4  # characters of a number that is not small
+_BUILDINGS = frozenset({*STREETS, *STREET_BEGINNINGS, "cottage", "house", "farm", "flat", "apartment"})
+_CODE = re.compile(r"(?=.{0,24}\d)(?:(?:[A-Za-z]{1,3}+(?![A-Za-z])|\d{1,6}+(?!\d)) ?){1,8}")  # such as "bq 73 n9"
 _JOINED = re.compile(r"[\w@]|[-._][\w]")  # follows a word that is only a part of a code or an address
 
 
@@ -30,9 +34,7 @@ def predicted_findings(
     for index, mark in sorted(marks.items()):
         start, end = words.found[index].span()
         kind = kind_of_label(mark.label) or Kind.NAME
-        gap = text[runs[-1][0].end : start] if index - 1 in marks else "\n"
-        is_near = len(gap) <= 2 and "\n" not in gap and not (kind is Kind.NAME and "," in gap)
-        if not gap or (is_near and runs[-1][0].kind is kind):
+        if index - 1 in marks and _goes_on(text, runs[-1][0], words.found[index], kind):
             runs[-1] = replace(runs[-1][0], end=end), max(runs[-1][1], mark.score)
         else:
             runs.append((Finding(start, end, kind, Detector.CLASSIFIER), mark.score))
@@ -63,9 +65,26 @@ def _is_bystander(words: Words, index: int, mark: Prediction, lexicon: Lexicon) 
     if word[0].islower() and words.text.startswith(":", word.end()) and not lexicon.is_name(key):
         return True
     is_named = kind_of_label(mark.label) in (Kind.NAME, Kind.ADDRESS, Kind.DATE)
+    if word[0] in PARTICLES:
+        return not is_named
+    if key in FUNCTION_WORDS and len(key) > 1 and (word[0].islower() or not lexicon.is_name(key)):
+        return True
+    if kind_of_label(mark.label) is Kind.NAME and key in ORGANIZATIONS:
+        return True
     if key in lexicon.common and not lexicon.is_name(key) and len(key) > 1:
-        return not is_named or (word[0].islower() and mark.score < _SURE)
+        return not is_named or (word[0].islower() and (mark.score < _SURE or not lexicon.may_be_name(key)))
     return word[0].islower() and mark.score < _LIKELY and not lexicon.is_name(key)
+
+
+def _goes_on(text: str, run: Finding, word: re.Match[str], kind: Kind) -> bool:
+    """Return whether a marked word belongs to the run before it. A name ends with its clause."""
+    gap = text[run.end : word.start()]
+    if not gap or (gap == " " and _CODE.fullmatch(text, run.start, word.end())):
+        return True
+    last = text[max(run.start, run.end - _SHORTEST - 1) : run.end].rpartition(" ")[2]
+    is_abbreviated = gap == ". " and (len(last) == 1 or not name_parts(last))
+    is_ended = kind is Kind.NAME and gap.strip() not in ("", "-", "'") and gap not in "._" and not is_abbreviated
+    return len(gap) <= 2 and "\n" not in gap and run.kind is kind and not is_ended
 
 
 def _plausible(text: str, finding: Finding, score: float, lexicon: Lexicon) -> Iterator[Finding]:
@@ -74,18 +93,33 @@ def _plausible(text: str, finding: Finding, score: float, lexicon: Lexicon) -> I
         is_small = len(value) < _SHORTEST and finding.kind is not Kind.DATE and score < _SURE
         number = re.fullmatch(r"([\d.,]+) ?[^\W\d]*", value)
         if not is_small and not is_quantity(text, finding.start, finding.start + len(number[1] if number else value)):
-            is_code = finding.kind is Kind.NAME and " " not in value
-            yield replace(finding, kind=Kind.LOGIN if value[0].isalpha() else Kind.NUMBER) if is_code else finding
+            yield replace(finding, kind=_kind_with_digits(value, finding.kind))
+        return
+    if finding.kind in (Kind.NUMBER, Kind.PHONE, Kind.EMAIL) and len(value) <= _SHORTEST:
         return
     keys = list(map(folded, name_parts(value)))
     is_common = all(key in lexicon.common or len(key) == 1 for key in keys) and (value.isascii() or len(keys) == 1)
     is_named = finding.kind in (Kind.NAME, Kind.LOGIN) and (
         score >= _SURE or (any(map(lexicon.is_name, keys)) and score >= _LIKELY)
     )
+    if not keys or (is_common and not is_named):
+        return
+    if finding.kind is Kind.ADDRESS and _BUILDINGS.isdisjoint(keys) and not value.lower().endswith(STREET_ENDINGS):
+        return  # a town or a company
     is_known = any(map(lexicon.is_name, keys))
-    if (
-        keys
-        and (is_named or not is_common)
-        and not is_eponym_or_drug(text, finding.start, finding.end, by_ending=not is_known)
-    ):
+    is_thing = is_eponym_or_drug(text, finding.start, finding.end, by_ending=not is_known) or (
+        len(keys) == 1 and not is_known and is_company(text, finding.end)
+    )
+    if not is_thing or (score >= _SURE and is_full_name(value)):
         yield finding
+
+
+def _kind_with_digits(value: str, kind: Kind) -> Kind:
+    """Correct the label by the form, so that a code is replaced by a code."""
+    if kind is Kind.DATE or (kind is Kind.PHONE and not re.search("[A-Za-z]", value)):
+        return kind
+    if _CODE.fullmatch(value) and _BUILDINGS.isdisjoint(value.lower().split()):
+        return Kind.NUMBER
+    if kind is Kind.NAME and " " not in value:
+        return Kind.LOGIN if value[0].isalpha() else Kind.NUMBER
+    return kind

@@ -1,6 +1,7 @@
 """Invented values of the same kind and form, drawn by a keyed hash of the record's scope and the original.
 
-Only letters and digits change, word by word, so punctuation, JSON and the number of tokens stay. All of it is pure.
+Only letters and digits change, word by word, so punctuation, JSON and the number of tokens stay. A value has the same
+replacement in any case. All of it is pure.
 """
 
 import re
@@ -10,11 +11,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from typing import TypeVar
 
-from raflora.worker.deidentification.dates import MONTHS, dates_in, shifted
+from raflora.worker.deidentification.dates import MONTHS, Shift, dates_in, day_first_in, written_dates
 from raflora.worker.deidentification.findings import UNSPACED, WORD, Edit, Finding, Kind, folded
-from raflora.worker.deidentification.lexicon import DEFAULT_LOCALE, lexicon_of, names_of
+from raflora.worker.deidentification.lexicon import lexicon_of, names_of
 from raflora.worker.deidentification.names import is_filler, name_parts
 from raflora.worker.deidentification.patterns import STREET_BEGINNINGS, STREET_ENDINGS, STREETS
+from raflora.worker.deidentification.phrases import key_of
+from raflora.worker.deidentification.spellings import Spellings
+from raflora.worker.deidentification.word_lists import FUNCTION_WORDS, word_set
 
 Item = TypeVar("Item")
 _SCRIPTS = {"CYRILLIC": "ru_RU", "GREEK": "el_GR", "ARABIC": "ar_AA", "HEBREW": "he_IL", "DEVANAGARI": "hi_IN"}
@@ -23,23 +27,55 @@ _IN_ADDRESSES = frozenset(map(folded, (*STREETS, *STREET_ENDINGS, *STREET_BEGINN
     ("apt", "apartment", "suite", "unit", "flat", "box", "nd", "th", "north", "south", "east", "west", "des")
 )
 _IN_LINKS = frozenset({"http", "https", "www", "com", "org", "net"})
-_NUMBER_PREFIX = re.compile(r"[A-Z]{2,4}(?=[-_ #:]*[0-9][0-9 -]*$)|[A-Z](?=-)|[A-Z]{2}(?=[0-9]{2}[ A-Z0-9]{11,})")
-_DIALING_PREFIX = re.compile(r"\+(?:[17]|[0-9]{2,3}(?![0-9])|[0-9]{2})(?: ?\(0)?|\(?0+(?=[0-9]{0,20}[0-9 )/.-]{7})")
+_PROVIDERS = word_set("""
+    gmail googlemail outlook hotmail live msn yahoo icloud aol proton protonmail gmx web mail email yandex qq orange
+    btinternet comcast
+""")
+_MONTH_FIRST = ("en_US", "en_PH", "fil_PH", "tl_PH")
+_NUMBER_PREFIX = re.compile(
+    r"[A-Z]{2,4}(?=[-_ #:]*[0-9][0-9 -]*$)|[A-Z](?=-)|[A-Z]{2}(?=[0-9]{2}[ A-Z0-9]{11,})", re.IGNORECASE
+)
+_DIALING_PREFIX = re.compile(
+    r"(?:\+|00(?=[0-9]{1,3} ))(?:[17]|[0-9]{2,3}(?![0-9])|[0-9]{2})(?: ?\(0)?|"
+    r"1(?=[-. ]\(?[0-9]{3}\W+[0-9]{3}\W[0-9]{4})"
+)
+_EXPONENT = re.compile(r"(?<=[0-9]) ?e ?\+? ?1[0-9]$", re.IGNORECASE)  # what a spreadsheet makes of a long number
 _IBAN = re.compile(r"[A-Z]{2}[0-9]{2}[A-Z0-9]{11,30}")
 _SHORTEST_WORD = 4  # letters; a shorter part of a code gets random letters
-_SHIFT_DAYS = range(30, 366)
+_SHIFT_DAYS = range(31, 335)  # so that a date without its year or its day changes too
 _MOST_DRAWS = 6
+_LONG = 9  # digits, from which the first one stays, since it tells a mobile phone or the issuer of a card
+_SHORTEST_STEM = 4
 _TAIL = 4  # digits, by which a card or a phone is also known
 
 
 class Surrogates:
     """The replacements within one scope, which is a person or a record."""
 
-    def __init__(self, secret: bytes, scope: bytes, values: Iterable[tuple[str, Kind]], locale: str) -> None:
-        """`values` are the scope's identifiers. Their names get distinct replacements, and none of the originals."""
+    def __init__(
+        self,
+        secret: bytes,
+        scope: bytes,
+        values: Iterable[tuple[str, Kind]],
+        locale: str,
+        *,
+        is_day_first: bool | None = None,
+    ) -> None:
+        """`values` are the scope's identifiers. Their names get distinct replacements, and none of the originals.
+
+        `is_day_first` decides how 03/04/1980 is read. Without it the scope's other dates do, and then the locale.
+        """
         self._key = blake2b(scope, key=secret, person=b"surrogates").digest()
         self._locale = locale
         self._lexicon = lexicon_of(locale)
+        values = sorted(values, key=lambda each: (-list(Kind).index(each[1]), each[0]))
+        # Detectors may disagree about the kind of a value that a record repeats.
+        self._kinds = {key_of(value): kind for value, kind in values if kind is not Kind.NAME}
+        dates = [value for value, kind in values if kind is Kind.DATE]
+        if is_day_first is None:
+            is_day_first = day_first_in("\n".join(dates))
+        days = self._drawn(_SHIFT_DAYS, "days") * self._drawn((-1, 1), "direction")
+        self._shift = Shift(days, locale not in _MONTH_FIRST if is_day_first is None else is_day_first, dates)
         names = sorted((value for value, kind in values if kind is Kind.NAME), key=folded)
         self._originals = {folded(part): part for name in names for part in name_parts(name)}
         in_order = [name_parts(" ".join(reversed(name.split(",")))) for name in names]  # a comma turns a name around
@@ -47,28 +83,34 @@ class Surrogates:
         self._last_names = {folded(parts[-1]) for parts in in_order if parts[1:]}
         self._taken = set(self._originals)
         self._names: dict[str, str] = {}
-        for key in sorted(self._originals):
+        self._spellings = Spellings()
+        for key in sorted(self._originals, key=lambda key: (len(key), key)):  # a name before its inflected forms
             self._names[key] = self._name(self._originals[key])
             self._taken.add(folded(self._names[key]))
+            self._spellings.add(key)
 
     def edits(self, text: str, finding: Finding) -> list[Edit]:
         """Return the edits that replace an identifier of the text, in order."""
         value = text[finding.start : finding.end]
-        dates = list(dates_in(value)) if finding.kind is not Kind.EMAIL else []
-        days = self._drawn(_SHIFT_DAYS, "days") * self._drawn((-1, 1), "direction")
-        found = [edit for date in dates for edit in shifted(date, days, is_month_first=self._locale == DEFAULT_LOCALE)]
+        kind = finding.kind if finding.kind is Kind.NAME else self._kinds.get(key_of(value), finding.kind)
+        if kind is Kind.DATE:
+            dates = list(written_dates(value))
+        else:
+            dates = [each for each in dates_in(value) if kind is not Kind.EMAIL and not each[0].isdecimal()]
+        found = [edit for date in dates for edit in self._shift.edits(date)]
         for date in dates:
             value = value[: date.start()] + ";" * len(date[0]) + value[date.end() :]
-        if finding.kind is Kind.DATE and not dates:
+        if kind is Kind.DATE and not dates:
             found += self._partial_date(value)
         else:
-            found += self._words(value, finding.kind)
+            found += self._words(value, kind)
         moved = (Edit(finding.start + edit.start, finding.start + edit.end, edit.text) for edit in sorted(found))
         return [edit for edit in moved if edit.text != text[edit.start : edit.end]]
 
     def _words(self, value: str, kind: Kind) -> Iterator[Edit]:
         is_number = kind in (Kind.NUMBER, Kind.PHONE)
-        prefix = (_DIALING_PREFIX if kind is Kind.PHONE else _NUMBER_PREFIX).match(value) if is_number else None
+        prefix = (_DIALING_PREFIX.match(value) or _NUMBER_PREFIX.match(value)) if is_number else None
+        value = _EXPONENT.sub("", value) if is_number else value
         chars = list(value)
         places = [at for at in range(prefix.end() if prefix else 0, len(value)) if value[at].isdecimal()]
         # Only the groups of one number belong together. A house number is the same with and without the postcode.
@@ -88,34 +130,38 @@ class Surrogates:
         """Return what stands for a word of letters."""
         old = word[0]
         key = folded(old)
-        around = value[max(0, word.start() - 1) : word.end() + 1]
+        is_alone = not re.search(r"\d", value[max(0, word.start() - 1) : word.end() + 1])
         if kind is Kind.EMAIL and "@" in value[: word.start()]:
-            return "example" if "." in value[word.end() :] else old if key in _IN_LINKS else "org"
-        if kind in (Kind.NAME, Kind.ADDRESS, Kind.DATE) and is_filler(value, word):
+            return _in_domain(value, word)
+        if kind in (Kind.NAME, Kind.ADDRESS, Kind.DATE) and is_alone and is_filler(value, word):
             return old
         if kind is Kind.DATE and (len(key) < _SHORTEST_WORD or key in self._lexicon.common):
             return old
         if (kind is Kind.LOGIN and key in _IN_LINKS) or (kind is Kind.PHONE and key in ("x", "ext")):
             return old
         if kind is Kind.ADDRESS:
-            if key in _IN_ADDRESSES or (len(key) <= 2 and old.isascii() and not re.search(r"\d", around)):
+            if key in _IN_ADDRESSES or ((len(key) <= 2 or key in FUNCTION_WORDS) and old.isascii() and is_alone):
                 return old
             if ending := next((each for each in STREET_ENDINGS if old.lower().endswith(each)), ""):
                 return _in_case_of(old, self._name(old)) + old[-len(ending) :]
-        is_word = len(key) >= _SHORTEST_WORD and not (kind in (Kind.NUMBER, Kind.LOGIN) and old.isupper())
-        if (
-            is_word
-            or not old.isascii()
-            or (len(key) > 1 and (key in self._names or kind is Kind.NAME or old.istitle()))
-        ):
+        is_word = len(key) >= _SHORTEST_WORD - is_alone and not re.search("[^aeiouy]{5}", key)
+        is_name = len(key) > 1 and (kind is Kind.NAME or key in self._names)
+        if is_name or not old.isascii() or (is_word and kind not in (Kind.NUMBER, Kind.PHONE)):
             name = self._name(old)
             return _in_case_of(old, folded(name) if kind in (Kind.EMAIL, Kind.LOGIN) else name)
-        return self._scrambled(old, "" if kind is Kind.NAME else folded(re.sub(r"\W", "", value[:64])))
+        after = re.match(r"\w{0,16}", value[word.end() :])
+        return self._scrambled(old, "" if kind is Kind.NAME or after is None else folded(after[0]))
 
     def _name(self, word: str) -> str:
         key = folded(word)
         if key in self._names:
             return self._names[key]
+        # Daniela is no form of Daniel.
+        base = (
+            self._spellings.same_as(key) if self._lexicon.is_name(key) else self._spellings.base_of(key, _SHORTEST_STEM)
+        )
+        if base and base.isascii() == key.isascii():
+            return self._names[base] + (word[len(base) :].lower() if key.startswith(base) else "")
         script = _SCRIPTS.get(unicodedata.name(word[0], "").partition(" ")[0])
         has_script = names_of(self._locale).last[0] > "\u0370"
         names = names_of(script if script and not has_script else self._locale)
@@ -124,9 +170,10 @@ class Surrogates:
             is_unclear = (key in self._lexicon.female) == (key in self._lexicon.male)
             is_female = key.endswith(("a", "e", "y")) if is_unclear else key in self._lexicon.female
             pool = names.female if is_female else names.male
-        draws = [self._drawn(pool, key, attempt)[: 1 if len(word) == 1 else None] for attempt in range(_MOST_DRAWS)]
+        length = 1 if len(word) == 1 or UNSPACED.match(word) else None
+        draws = [self._drawn(pool, key, attempt)[:length] for attempt in range(_MOST_DRAWS)]
         others = [name for name in draws if folded(name) != key] or draws
-        return next((name for name in others if folded(name) not in self._taken), others[0])
+        return min(others, key=lambda name: (folded(name) in self._taken, abs(len(name) - len(key)) > 1))
 
     def _scrambled(self, letters: str, context: str) -> str:
         others = (string.ascii_lowercase.replace(letter.lower(), "") for letter in letters)
@@ -140,9 +187,11 @@ class Surrogates:
         lowest = 10 ** (len(tail) - 1)  # no leading zero, which JSON forbids
         number = self._drawn(range(lowest, 10 * lowest - 1), tail)
         drawn = str(number + (lowest <= int(tail) <= number))
+        first = len(plain) - len(plain.lstrip("0"))
+        num_kept = first + (len(plain) - first >= _LONG)
         for at in reversed(range(len(plain) - len(tail))):
-            is_zero = at == 0 and plain[0] == "0"
-            drawn = ("0" if is_zero else self._drawn("123456789", plain[at : at + 32])) + drawn
+            pool = plain[at] if at < num_kept else string.digits[plain[at] != "0" :]
+            drawn = self._drawn(pool, plain[at : at + 32]) + drawn
         return "".join(chr(ord(old) - int(old) + int(new)) for old, new in zip(digits, drawn, strict=True))
 
     def _partial_date(self, value: str) -> Iterator[Edit]:
@@ -166,6 +215,17 @@ class Surrogates:
 
     def _drawn(self, items: Sequence[Item], *what: object) -> Item:
         return items[int.from_bytes(blake2b(ascii(what).encode(), key=self._key, digest_size=8).digest()) % len(items)]
+
+
+def _in_domain(address: str, word: re.Match[str]) -> str:
+    """Keep a big provider, which tells nothing. Any other domain becomes one that is reserved for examples."""
+    labels = address.rpartition("@")[2].lower().split(".")
+    num_after = address.count(".", word.end())
+    if labels[0] in _PROVIDERS and all(len(label) <= 3 for label in labels[1:]):
+        return word[0]
+    if num_after == 0:
+        return word[0] if labels[-1] in _IN_LINKS else _in_case_of(word[0], "org")
+    return _in_case_of(word[0], "example" if num_after == 1 else "mail")
 
 
 def _in_case_of(old: str, name: str) -> str:

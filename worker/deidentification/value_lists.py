@@ -52,7 +52,10 @@ def _cells(path: Path) -> Iterator[tuple[str, Kind | None]]:
         if not kinds and (names_fields or any(bare_name(cell) in _HEADINGS for cell in cells)):
             kinds = [kind_of_field(cell) for cell in cells]
         else:
-            yield from ((cell, kind) for cell, kind in zip_longest(cells, kinds) if cell)
+            filled = [(cell, kind) for cell, kind in zip_longest(cells, kinds) if cell]
+            yield from filled
+            if len(parts := [cell for cell, kind in filled if kind is Kind.NAME]) > 1:
+                yield " ".join(parts), Kind.NAME  # a first and a last name
 
 
 def _written(cell: object) -> str:
