@@ -9,7 +9,7 @@ original test records. An arm is one of
   own-noise       what `raflora init --epsilon 8` writes, where a record is a person
   shared-noise    the same, where each site adds only a part of the noise
 
-The second and the third take the words of testbed_runs.py, such as `rounds.seed=1`, which also draw the invented values.
+The second and third take words of testbed_runs.py, such as `rounds.seed=1`, which also draw the invented values.
 With a number after them, the last two estimate each round's sum from about so many records. Such a run has the noise of
 all records but noisier gradients, so it understates the result, and it has no privacy guarantee.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.

@@ -1,5 +1,6 @@
 """Which values stay as the organization's, and which are replaced, as the worker and `raflora deidentify` decide it."""
 
+import re
 from datetime import date
 from pathlib import Path
 
@@ -132,7 +133,7 @@ def test_the_files_order_of_day_and_month_decides_an_ambiguous_date():
     clear = chat("Mrs. Quillfeld came on 25/04/2021.", "Yes.")
     unclear = chat("Mr. Windlow stayed from 03/04/2021 to 04/04/2021.", "Yes.")
     _, text = trained([clear, unclear])[0]
-    first, second = (word.strip(".',") for word in text.split() if word.count("/") == 2)
+    first, second = re.findall(r"\d+/\d+/\d+", text)
     assert (_day_first(second) - _day_first(first)).days == 1
 
 

@@ -37,7 +37,7 @@ class SealedFiles:
         texts = []
         for text in texts_in(row.values):
             found = occurrences_in(text.value, invented)
-            texts.append(edited(text.value, [Edit(*place, _trimmed(replaced[value])) for *place, value in found]))
+            texts.append(edited(text.value, [Edit(start, end, _trimmed(replaced[one])) for start, end, one in found]))
         return replace(row, values=with_texts(row.values, texts))
 
 

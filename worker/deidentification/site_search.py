@@ -20,11 +20,13 @@ from raflora.worker.deidentification.prediction_cache import Classifier, Predict
 from raflora.worker.deidentification.records import OpenedRecord, ReplacedRecord
 from raflora.worker.deidentification.replacing import Replacer
 from raflora.worker.deidentification.sealed_files import SealedFiles
-from raflora.worker.deidentification.site_columns import site_columns
+from raflora.worker.deidentification.site_columns import columns_of_persons, site_columns
 from raflora.worker.deidentification.tally import Tally
 from raflora.worker.deidentification.values import Value
 from raflora.worker.readers.rows import Row
 from raflora.worker.readers.spool import spooled
+
+_SAMPLE = 1000  # records that decide which columns name persons
 
 
 @dataclass
@@ -54,7 +56,8 @@ class SiteSearch:
     @contextmanager
     def run(self, rows: Sequence[Row], folder: Path | None = None) -> Iterator[Found]:
         """Search and replace. The changed records wait in `folder`. Raises DataError or ConfigError."""
-        columns = partial(site_columns, self.config, self.task)
+        persons = None if self.is_independent else columns_of_persons(self.config, rows[:: len(rows) // _SAMPLE + 1])
+        columns = partial(site_columns, self.config, self.task, persons)
         replacer = Replacer(columns, self.search, self.secret, is_independent=self.is_independent)
         with ExitStack() as stack:
             found = Found(stack.enter_context(closing(Tally())))
