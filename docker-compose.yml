@@ -6,6 +6,9 @@
 #   docker compose logs web                       show the web dashboard's URL and login, and the metrics URL
 #   docker compose down --volumes                 delete all state; the next `up` starts a new federation
 #
+# The digits are public, and the workers are one organization with unequal ranks, so secure aggregation is off: the
+# coordinator reads each update. `raflora init` turns it on for a federation of your own.
+#
 # All connections use mutual TLS. At its first start, the coordinator creates a certificate authority (CA) and a join
 # token, which the local workers read from the volume `join`. To enroll a worker from another machine, run:
 #
@@ -29,7 +32,7 @@ services:
     security_opt: ["no-new-privileges:true"]
     entrypoint: ["sh", "-ec"]
     command:
-      - raflora init /state/federation --if-missing --federation digits --name coordinator > /dev/null
+      - raflora init /state/federation --if-missing --federation digits --name coordinator --no-secure-aggregation > /dev/null
         && raflora site add workers --if-missing --workers 1000 --days 365 --folder /state/federation
         --out /join/workers.token --format json > /dev/null
         && raflora access add web /look/identity --role observer --again --folder /state/federation > /dev/null

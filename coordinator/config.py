@@ -416,18 +416,18 @@ class AggregationConfig(MethodConfig):
     earlier uses a rule that this worker knows, with a warning."""
     masked: bool = False
     """Enable secure aggregation (SecAgg): the coordinator learns only sums of updates, never an individual update.
-    Requires the method `raflora-factors` or `core`, and at least three organizations."""
+    Requires the method `raflora-factors` or `core`, and at least three organizations. `raflora init` enables it, unless
+    you pass `--no-secure-aggregation`."""
     min_organisations: int = Field(default=MIN_ORGANISATIONS, ge=MIN_ORGANISATIONS, le=1000)
     """With secure aggregation, the minimum number of organizations in any sum. With `adapter.core`, no site trains a
     rank that fewer organizations share. Without it, such ranks stay unchanged."""
     secure_reports: bool = False
     """With secure aggregation, also sum the sites' metrics, class counts, calibration sums and data summaries securely.
-    Without it, the coordinator reads each site's metrics and gets no class counts. `init --secure-aggregation`
-    sets it."""
+    Without it, the coordinator reads each site's metrics and gets no class counts. `raflora init` sets it."""
     wide_cores: bool = False
     """In a secure sum with input moments, send the core matrices in 32 bits if the plan has more than 128 steps on a
     site's records. 16 bits round them coarsely there. A sum with a worker of 0.6.0 or earlier keeps 16 bits.
-    `init --secure-aggregation` sets it where cores are merged by moments."""
+    `raflora init` sets it where cores are merged by moments."""
     epsilon: float | None = Field(default=None, gt=0, le=100)
     """Make this a private federation, and propose this privacy budget to each site that joins. Sites then send noised
     sums in place of head statistics, updates and metrics. Requires `secure_reports` and the method `core`.

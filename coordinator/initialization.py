@@ -327,7 +327,10 @@ def check_settings(config: CoordinatorConfig) -> None:
     if config.aggregation.protection is Protection.PRIVATE:
         check_private(config)
     if config.aggregation.masked:
-        check_secure_aggregation(config)
+        try:
+            check_secure_aggregation(config)
+        except ConfigError as error:
+            raise ConfigError(f"{error}. To do without it, use `raflora init --no-secure-aggregation`") from None
         check_time_limit(config)
 
 

@@ -23,6 +23,7 @@ from raflora.common.lora.statistics_file import MAX_WIDTH
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection
 from raflora.common.privacy.queries import SumRequest
+from raflora.common.text.disclosure import describe_too_few
 from raflora.common.text.formatting import plain
 from raflora.common.transport.transfer import check_digest
 from raflora.coordinator.adjustments import STEP_SETTINGS, kept_rounds
@@ -392,7 +393,20 @@ class CoordinatorService:
         if self.context.is_founding:
             return "initializing from adapter.spec"
         known = self.engine.state, self.engine.now
-        return explain(*known) + self.counters.loading.beside(*known, to_sites=to_sites)
+        return explain(*known) + self.counters.loading.beside(*known, to_sites=to_sites) + self._too_few_organizations()
+
+    def _too_few_organizations(self) -> str:
+        """Return the end of an explanation if secure aggregation lacks organizations, or an empty string."""
+        state = self.engine.state
+        aggregation = self.config.aggregation
+        if not aggregation.masked or state.phase is Phase.FINISHED:
+            return ""
+        found: set[str] = set()
+        for client in state.enrolled_to_train:
+            found.add(self.security.organisation_of(client.client_id))
+            if len(found) == aggregation.min_organisations:
+                return ""
+        return f"; {describe_too_few(len(found), aggregation.min_organisations, is_private=bool(aggregation.epsilon))}"
 
     def forecast(self) -> CollapseForecast:
         """Forecast the rank collapse that rank-agnostic averaging would cause with the current clients."""

@@ -284,8 +284,8 @@ class Arm(MethodConfig):
     one optimizer and as many passes over the data as the federation makes. With `preset`, it is a federation of that
     one client."""
     preset: Preset | None = None
-    """`init`: use the method and the `[training]` settings that `raflora init` writes. `init-secure`: those of
-    `init --secure-aggregation`, with its quantization and its rule for rare ranks, but without masks.
+    """`init`: use the method and the `[training]` settings of `init --no-secure-aggregation`.
+    `init-secure`: those of `raflora init`, with its quantization and its rule for rare ranks, but without masks.
     `init-private`: those of `init --epsilon`, with the budget in `[privacy]`, and also without masks.
     `init-recipe-4` and `init-secure-recipe-4`: with `--recipe 4`. `init-recipe-5`: a language model's, for any task.
     `init-0.5.0` and `init-0.3.0`: those that these versions wrote, with the current recipe. Such an arm is never

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -70,6 +70,12 @@ def settings_of(folder: Path, **changes: Any) -> dict[str, Any]:
 def config_of(folder: Path, **changes: Any) -> CoordinatorConfig:
     """Return `settings_of(...)` as a validated config."""
     return CoordinatorConfig.model_validate(settings_of(folder, **changes))
+
+
+def plain_unless_chosen(flags: Sequence[str]) -> list[str]:
+    """Return these flags of `raflora init` for a plain federation, unless they name another protection."""
+    has_chosen = any(flag.startswith(("--secure-aggregation", "--masked", "--epsilon")) for flag in flags)
+    return [*flags] if has_chosen else [*flags, "--no-secure-aggregation"]
 
 
 @asynccontextmanager

@@ -43,12 +43,12 @@ from raflora.worker.trainer.quiet import silence_libraries
 
 STORED = Path(__file__).with_name("stored") / "recipes"
 PROTECTIONS = {
-    "plain": UpdateOptions(recipe="4"),
-    "secure": UpdateOptions(recipe="4", masked=True),
+    "plain": UpdateOptions(recipe="4", masked=False),
+    "secure": UpdateOptions(recipe="4"),
     "private": UpdateOptions(recipe="4", epsilon=8.0),
-    "core": UpdateOptions(recipe="4", method="core"),
-    "muon": UpdateOptions(),
-    "secure-muon": UpdateOptions(masked=True),
+    "core": UpdateOptions(recipe="4", method="core", masked=False),
+    "muon": UpdateOptions(masked=False),
+    "secure-muon": UpdateOptions(),
 }
 MODELS = {"narrow": (64, 5_000), "small": (768, 100_000), "large": (1024, 2_600_000)}  # narrowest layer, per rank
 # One task for each row of defaults, and the rules that only secure aggregation and earlier defaults have.

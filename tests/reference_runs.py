@@ -103,7 +103,7 @@ _FEW_RECORDS_OF_0_10_0 = _OF_0_10_0 | {"rounds__adapt_to_size": True, "rounds__m
 _SUMS = {"aggregation__masked": True, "aggregation__secure_reports": True}
 _SECURE = _SUMS | {"aggregation__method": "raflora-factors"}
 _PRIVATE = _SUMS | {"aggregation__method": "core", "aggregation__epsilon": 8, "aggregation__momentum": 0.7}
-MODES = {  # what `raflora init` chooses, alone, with --secure-aggregation and with --epsilon
+MODES = {  # what `raflora init` chooses without secure aggregation, with it, and with --epsilon
     "plain": _CLASSIFIER,
     "secure": _CLASSIFIER | _SECURE,
     "private": _HEAD | _PRIVATE,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from coordinators import serving
+from coordinators import plain_unless_chosen, serving
 from masking_sites import stored
 from task_cases import CASES
 
@@ -58,7 +58,7 @@ async def test_the_total_is_that_of_the_sites_that_consented(mode, tmp_path, mon
     model = str(CASE.save(tmp_path / "model"))
     with socket.create_server(("", 0)) as probe:
         flags = ["--name", "localhost", "--port", str(probe.getsockname()[1]), *MODES[mode]]
-    await run(capsys, "init", "fed", "--model", model, "--labels", ",".join(CASE.labels), *flags)
+    await run(capsys, "init", "fed", "--model", model, "--labels", ",".join(CASE.labels), *plain_unless_chosen(flags))
     short = ("rounds.num_rounds=1", "rounds.min_clients=6", "training.batch_size=4")
     config = settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=short)
     async with serving(config):

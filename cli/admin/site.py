@@ -12,11 +12,14 @@ from cyclopts import App, Parameter
 from cyclopts.types import PositiveFloat, PositiveInt
 from rich.table import Table
 
-from raflora.cli.admin.authority import DEFAULT_FOLDER, AuthorityFolder, hint, open_authority
+from raflora.cli.admin.authority import DEFAULT_FOLDER, AuthorityAccess, AuthorityFolder, hint, open_authority
 from raflora.cli.support.formatting import NOTHING, counted
 from raflora.cli.support.output import Format, print_screen
 from raflora.common.errors import ConfigError
+from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
+from raflora.common.settings import read_toml
 from raflora.common.system.durable import sweep_parts, write_durably
+from raflora.common.text.disclosure import describe_too_few
 from raflora.common.text.timestamps import format_timestamp
 from raflora.common.transport.channel import addresses_of
 from raflora.coordinator.identity.registry import MAX_WORKERS, Organisation
@@ -76,6 +79,8 @@ def add(
     expiry = format_timestamp(site.token.expires_at)
     holders = f"{counted(workers, 'worker')} of {name}"
     hint(f"valid for {holders} until {expiry}. At the site, run: raflora worker --join {out or 'TOKEN'} --data FILE")
+    if too_few := _too_few_sites(access):
+        hint(too_few)
 
 
 @app.command(name="list")
@@ -108,6 +113,22 @@ def revoke(name: str, /, *, folder: AuthorityFolder = DEFAULT_FOLDER) -> None:
     site = (access := open_authority(folder)).issuer.registry.revoke_site(name)
     access.record(f"site revoke {name}")
     print(f"site {name} is revoked, with {counted(len(site.keys), 'worker')}")
+
+
+def _too_few_sites(access: AuthorityAccess) -> str:
+    """Say whether the settings that `init` wrote beside the CA need more sites than are invited."""
+    try:
+        aggregation = read_toml(access.folder.parent / "federation.toml")["aggregation"]
+        fewest = int(aggregation.get("min_organisations", MIN_ORGANISATIONS)) if aggregation["masked"] else 0
+    except (
+        ConfigError,
+        LookupError,
+        ValueError,
+        TypeError,
+    ):  # the coordinator may have another file
+        return ""
+    found = sum(not site.is_revoked for site in access.issuer.registry.sites())
+    return describe_too_few(found, fewest, is_private="epsilon" in aggregation) if found < fewest else ""
 
 
 def _as_json(site: Organisation) -> dict[str, object]:

@@ -182,7 +182,8 @@ def _sites(config: CoordinatorConfig, authority: Path) -> Iterator[Check]:
         yield ok("sites", found)
     fewest = config.aggregation.min_organisations
     if config.aggregation.masked and len(sites) < fewest:
-        yield warning("masked sums", f"secure aggregation needs at least {fewest} sites", more)
+        advice = f"{more}; or create a federation with `raflora init --no-secure-aggregation`"
+        yield warning("masked sums", f"secure aggregation needs at least {fewest} sites", advice)
     elif config.aggregation.masked:
         hint = "`raflora plan` and `raflora doctor --identity FOLDER` list ranks that too few sites train"
         yield ok("masked sums", f"secure aggregation over at least {fewest} sites; {hint}")

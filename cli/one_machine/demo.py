@@ -117,6 +117,7 @@ def _introduction(setting: DemoSetup) -> Sequence[str | Text]:
         "Model   A small vision transformer, pretrained on upright handwritten digits.",
         "Data    Digits that are rotated and inverted, with a different class mix at",
         "        each site (non-IID). Updates and counts leave a site, never images.",
+        "Privacy No secure aggregation, unlike the default: it would cap the ranks.",
         "Rounds  Each site downloads the full adapter, trains the ranks it can afford",
         "        and uploads only its update. The higher ranks stay frozen and are",
         "        quantized to under 3 bits per parameter.",

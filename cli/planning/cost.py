@@ -488,7 +488,9 @@ def _warnings(inputs: PlanInputs, partitions: Sequence[PlannedPartition], round_
     if masked:
         fewest = inputs.config.aggregation.min_organisations
         rare = [p for p in partitions if 0 < p.sites < fewest]
-        if not inputs.config.adapter.core:
+        if len(inputs.sites) < fewest:
+            warnings.append(f"secure aggregation needs {fewest} organizations; for fewer, use --no-secure-aggregation")
+        elif not inputs.config.adapter.core:
             warnings += [too_few_organizations_warning(p.low, p.high, p.sites, fewest) for p in rare]
         elif rare and rare[0].low:
             warnings.append(

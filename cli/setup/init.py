@@ -57,17 +57,20 @@ _STATE = "state"
 _DEFAULT_NAME = "federation"
 _MAX_NAME_CHARS = 40
 _WARM_RATE = "# A third of the usual rate, because the adapter is already trained.\nlearning_rate = {rate}"
-_ASK_SECURE = "Hide each site's updates with secure aggregation? It needs three organizations. [y/N]: "
-_SEES_SUMS = "Secure aggregation is on: the coordinator will see only sums of the sites' updates.\n"
+_ASK_SECURE = "Hide each site's updates with secure aggregation? It needs three organizations. [Y/n]: "
+_SEES_SUMS = (
+    "Secure aggregation is on: the coordinator will see only sums of the sites' updates. No round opens without "
+    "{fewest} organizations; for fewer, create the federation with --no-secure-aggregation{instead}.\n"
+)
 _SHARED_RANK = (
     "No site will train a higher rank than {fewest} organizations reach, which can raise the loss. Among just "
     "{fewest}, the smallest GPU thus sets the rank of all (`raflora docs secure-aggregation`).\n"
 )
 _SEES_UPDATES = (
-    "The coordinator will see each site's updates and statistics. With three organizations, --secure-aggregation hides "
-    "them.\n"
+    "Secure aggregation is off: the coordinator will see each site's updates and statistics. Of two sites, each can "
+    "derive the other's update.\n"
 )
-_PROPOSES = "Differential privacy is on: joining proposes epsilon {:g} to each site. It takes three organizations.\n"
+_PROPOSES = "Differential privacy is on: joining proposes epsilon {:g} to each site.\n"
 _NO_RANKS = "The sites' ranks are ignored: every site trains the same core matrix per layer (`raflora docs ranks`).\n"
 _SHARES_OWN_MODEL = (
     "Warning: this is a site's own model, which was trained on its records without noise. Every site will receive it."
@@ -126,11 +129,11 @@ class UpdateOptions:
     masked: Annotated[
         bool | None, Parameter(name=("--secure-aggregation", "--masked"), negative="--no-secure-aggregation")
     ] = None
-    """Use secure aggregation: the coordinator sees only the sum of the updates. Needs at least three organizations.
-    A warm start keeps it if its adapter was trained with it."""
+    """Secure aggregation is on by default: the coordinator sees only the sum of the updates. It needs three
+    organizations. With --no-secure-aggregation, fewer suffice, and the operator can read each update."""
     epsilon: Annotated[float | None, Parameter(validator=Number(gt=0, lte=100))] = None
     """Design the federation for differential privacy, and propose this budget to each site; 8 is a usual choice.
-    Implies --secure-aggregation."""
+    Needs secure aggregation."""
     passes: Passes = None
     """Passes over each site's records, which the coordinator divides into rounds. The default depends on the task.
     If you give it, the coordinator adds no passes, but a language model's small site makes up to three times as
@@ -193,7 +196,7 @@ def init(
     elif settings not in found:
         sections = model_sections(subject, ask=ask)
         if ask and updates.masked is None and not (subject.model or updates.epsilon):
-            updates = replace(updates, masked=input(_ASK_SECURE).strip().lower() in ("y", "yes"))
+            updates = replace(updates, masked=input(_ASK_SECURE).strip().lower() not in ("n", "no"))
         text = _settings(place, sections, updates)
         note = sections.note
     if text:
@@ -225,13 +228,15 @@ def _write_settings(settings: Path, text: str, model: str) -> None:
 
 def _notes_on(settings: Mapping[str, Any]) -> Iterator[str]:
     aggregation = settings["aggregation"]
-    yield _SEES_SUMS if aggregation.get("masked") else _SEES_UPDATES
+    fewest = aggregation.get("min_organisations", MIN_ORGANISATIONS)
+    instead = " in place of --epsilon" * ("epsilon" in aggregation)
+    yield _SEES_SUMS.format(fewest=fewest, instead=instead) if aggregation.get("masked") else _SEES_UPDATES
     if "epsilon" in aggregation:
         yield _PROPOSES.format(aggregation["epsilon"])
     if aggregation.get("method") == "core":
         yield _NO_RANKS
     elif aggregation.get("masked"):
-        yield _SHARED_RANK.format(fewest=aggregation.get("min_organisations", MIN_ORGANISATIONS))
+        yield _SHARED_RANK.format(fewest=fewest)
 
 
 def proposed_settings(
@@ -271,7 +276,7 @@ def _settings(
     """Return the text of federation.toml."""
     chosen = tomllib.loads(sections.text)
     task = chosen["model"]["task"]
-    masked = bool(updates.masked or updates.epsilon)
+    masked = updates.masked is not False
     narrowest = sections.narrowest
     per_rank = sections.per_rank
     is_warm = "initial" in chosen["adapter"]
@@ -293,7 +298,7 @@ def _settings(
             "freeze_token_layers = true ", "freeze_token_layers = false"
         )
     if updates.epsilon:
-        if updates.masked is False or task == CUSTOM:
+        if not masked or task == CUSTOM:
             raise ConfigError(_NOT_PRIVATE)
         defaults = private_sections(updates.epsilon, narrowest_layer=narrowest, task=task, per_rank=per_rank)
         rounds = private_rounds(len(chosen["model"].get("labels", ())), updates.passes)
@@ -362,10 +367,7 @@ def _warm_settings(
         notes.append(_SHARES_OWN_MODEL)
     if folder.origin and not subject.model and "/" not in folder.origin.base_model:
         subject = replace(subject, model=local_base(path, folder.origin))
-    if fewest and updates.masked is None:
-        updates = replace(updates, masked=True)
-        notes.append("Secure aggregation stays on, as for this adapter; --no-secure-aggregation turns it off.")
-    elif fewest and not updates.masked:
+    if fewest and updates.masked is False:
         notes.append("Secure aggregation is turned off: unlike for this adapter, the coordinator sees every update.")
     text = _settings(place, warm_sections(folder, subject), updates, max(fewest, MIN_ORGANISATIONS))
     try:
@@ -385,8 +387,7 @@ def _earlier_protection(origin: Origin | None) -> tuple[int, list[str]]:
     if (known := origin.protection) is None:
         unknown = "This export does not record whether secure aggregation or differential privacy protected it."
         is_masked = origin.method == "raflora-factors"  # those releases wrote it only for secure aggregation
-        advice = "Its method is that of secure aggregation." if is_masked else "Pass --secure-aggregation to use that."
-        return MIN_ORGANISATIONS if is_masked else 0, [f"{unknown} {advice}", budget]
+        return MIN_ORGANISATIONS if is_masked else 0, [unknown, budget]
     notes = [f"Differential privacy: {known.budgets_in_words}.", budget] if known.num_private_sites else []
     return max(known.min_organisations, MIN_ORGANISATIONS) if known.secure_aggregation else 0, notes
 

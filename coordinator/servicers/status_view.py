@@ -183,7 +183,7 @@ def _privacy_sentence(state: State, aggregation: AggregationConfig, organisation
     if not masked and len({organisation_of(site.client_id) for site in sites}) >= MIN_ORGANISATIONS:
         masked = (
             "the coordinator sees every site's update, although there are enough organizations to hide them with "
-            "`raflora init --secure-aggregation`"
+            "secure aggregation, the default of `raflora init`"
         )
     claims = site_claims(state)
     claimed = [claim.epsilon for claim in claims if claim]

@@ -86,7 +86,7 @@ spec:
         - name: authority                # does nothing if the CA already exists
           image: raflora-coordinator:latest
           command: ["raflora", "init", "/state/federation", "--if-missing", "--federation", "cluster"]
-          args: ["--name", "raflora-coordinator"]
+          args: ["--name", "raflora-coordinator", "--no-secure-aggregation"]   # as in federation.toml above
           securityContext: &confined
             allowPrivilegeEscalation: false
             capabilities:

@@ -16,7 +16,7 @@ node=$(hostname --fqdn)
 
 # Both raflora commands are idempotent, so you can submit this job again.
 umask 077
-raflora init "$FED" --if-missing --federation cluster --name "$node"
+raflora init "$FED" --if-missing --federation cluster --name "$node" --no-secure-aggregation   # the workers are one organization
 raflora site add workers --if-missing --workers 1000 --days 30 --folder "$FED" \
   --coordinator "$node:7070" --out "$FED/workers.token"
 

@@ -28,7 +28,7 @@ ONE_ROUND = "rounds.min_clients=1", "rounds.quorum=1", "rounds.num_rounds=1", "e
 
 async def losses_of(name, offload):
     init = ["init", f"fed-{name}", "--model=model", "--name=localhost", f"--port={free_port()}", "--global-rank=8"]
-    assert await asyncio.to_thread(main, init) == 0
+    assert await asyncio.to_thread(main, [*init, "--no-secure-aggregation"]) == 0
     assert await asyncio.to_thread(main, ["site", "add", name, f"--folder=fed-{name}", f"--out={name}.token"]) == 0
     overrides = (*ONE_ROUND, "training.replay=false")
     async with serving(settings_of(CoordinatorConfig, Path(f"fed-{name}/federation.toml"), overrides=overrides)):

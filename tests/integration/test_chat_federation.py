@@ -34,7 +34,7 @@ def _in_a_folder(tmp_path, monkeypatch):
 async def founded(family):
     FAMILIES[family].tokenizer().save_pretrained(tiny_llama(Path("model"), layers=1, longest=512))
     command = ["init", "fed", "--model", "model", "--name", "localhost", "--port", str(free_port())]
-    assert await asyncio.to_thread(main, command) == 0
+    assert await asyncio.to_thread(main, [*command, "--no-secure-aggregation"]) == 0
     short = ("rounds.num_rounds=1", "training.batch_size=4", "training.local_epochs=1", "training.local_steps=0")
     return settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=short)
 

@@ -50,8 +50,8 @@ def test_init_prints_only_its_privacy_note_and_three_steps_without_a_terminal(tm
     (tmp_path / "vit/config.json").write_text('{"model_type": "vit"}')
     command = [sys.executable, "-m", "raflora.cli.main", "init", "fed", "--model", "vit", "--labels", "no,yes"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=True)
-    note, *steps = done.stdout.splitlines()
-    assert "--secure-aggregation" in note
+    note, ranks, *steps = done.stdout.splitlines()
+    assert ("--no-secure-aggregation" in note, "higher rank" in ranks) == (True, True)
     assert [line[:2] for line in steps] == ["1.", "2.", "3."]
     assert done.stderr == ""
 
@@ -75,26 +75,26 @@ def test_init_writes_settings_that_work_unchanged(folder: Path) -> None:
 
 
 def test_init_writes_a_federation_with_secure_aggregation(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(capsys, "init", tmp_path / "fed", "--masked")[0] == 0
+    assert run(capsys, "init", tmp_path / "fed")[0] == 0
     config = load_settings(CoordinatorConfig, tmp_path / "fed" / "federation.toml", environ={})
     check_settings(config)
     assert (config.aggregation.masked, config.aggregation.shrinkage) == (True, "sqrt-share")
 
 
-@pytest.mark.parametrize("masks", [(), ("--masked",)])
+@pytest.mark.parametrize("masks", [(), ("--no-secure-aggregation",)])
 def test_init_writes_a_federation_without_ranks(
     masks: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(capsys, "init", tmp_path / "fed", "--method", "core", *masks)[0] == 0
     config = load_settings(CoordinatorConfig, tmp_path / "fed" / "federation.toml", environ={})
     check_settings(config)
-    assert (config.aggregation.method, config.aggregation.masked) == ("core", bool(masks))
+    assert (config.aggregation.method, config.aggregation.masked) == ("core", not masks)
 
 
 def test_init_says_what_to_do_next_in_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     status, out, _ = run(capsys, "init", tmp_path / "fed")
     assert status == 0
-    assert [line.split(":  ")[-1].split("then: ")[-1].split()[1] for line in out.splitlines()[1:]] == [
+    assert [line.split(":  ")[-1].split("then: ")[-1].split()[1] for line in out.splitlines()[2:]] == [
         "coordinator",
         "site",
         "status",

@@ -6,7 +6,7 @@ import socket
 from pathlib import Path
 
 import pytest
-from coordinators import serving
+from coordinators import plain_unless_chosen, serving
 from model_families import FAMILIES, save_model
 from task_cases import CASES
 
@@ -36,7 +36,17 @@ async def test_every_round_has_the_updates_of_all_sites(
     model = str(save_model(tmp_path / "model", kind, task, sizes))
     with socket.create_server(("", 0)) as probe:
         flags = ["--name", "localhost", "--port", str(probe.getsockname()[1]), *["--epsilon", "8"] * is_private]
-    await run("init", "fed", "--model", model, "--task", task, "--labels", ",".join(CASES[task].labels), *flags)
+    await run(
+        "init",
+        "fed",
+        "--model",
+        model,
+        "--task",
+        task,
+        "--labels",
+        ",".join(CASES[task].labels),
+        *plain_unless_chosen(flags),
+    )
     config = settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=("rounds.num_rounds=2",))
     async with serving(config):
         files = []

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from coordinators import serving
+from coordinators import plain_unless_chosen, serving
 from masking_sites import stored
 
 from raflora.cli.joining.join import JoinOptions, ensure_settings
@@ -50,7 +50,18 @@ async def founded(run, flags=(), settings=()):
     FeatureClassifier(FeatureConfig(hidden_size=WIDTH, num_hidden_layers=0, num_attention_heads=1)).save_pretrained("m")
     with socket.create_server(("", 0)) as probe:
         where = ["--name", "localhost", "--port", str(probe.getsockname()[1])]
-    await run("init", "fed", "--model", "m", "--task", "feature-classification", "--labels", "a,b", *where, *flags)
+    await run(
+        "init",
+        "fed",
+        "--model",
+        "m",
+        "--task",
+        "feature-classification",
+        "--labels",
+        "a,b",
+        *where,
+        *plain_unless_chosen(flags),
+    )
     return settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=("rounds.num_rounds=2", *settings))
 
 

@@ -28,7 +28,7 @@ CLASSIFIER = "image-classification"
 HEIGHT = 900
 PAGE_HEIGHT = 980  # of US Letter, without its margins
 OPERATOR = ("--identity", "fed/operator")
-FLAGS = {"plain": [], "secure": ["--secure-aggregation"], "private": ["--epsilon", "8"]}
+FLAGS = {"plain": ["--no-secure-aggregation"], "secure": [], "private": ["--epsilon", "8"]}
 PROTECTION = {
     "plain": "No secure aggregation, no differential privacy",
     "secure": "Secure aggregation, no differential privacy",

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 from chat_base import chat_of, save_chat_base, teach
-from coordinators import serving
+from coordinators import plain_unless_chosen, serving
 from gguf_servers import free_port
 from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM
@@ -46,7 +46,9 @@ async def run(*arguments):
 
 
 async def federate(base, sites, *settings, options=(), own=()):
-    await run("init", "fed", "--model", base, "--name=localhost", f"--port={free_port()}", *options)
+    await run(
+        "init", "fed", "--model", base, "--name=localhost", f"--port={free_port()}", *plain_unless_chosen(options)
+    )
     async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=(*SETTINGS, *settings))):
         configs = []
         for name in sites:

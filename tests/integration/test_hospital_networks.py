@@ -233,7 +233,8 @@ def test_a_site_behind_a_proxy_without_the_hub_joins_and_trains(
     port = free_port()
     public = free_port()
     backend = f"127.0.0.1:{port}"
-    assert main(["init", "fed", "--name", HOST, "--port", str(port), "--model", model, "--labels", "no,yes"]) == 0
+    subject = "--model", model, "--labels", "no,yes", "--no-secure-aggregation"
+    assert main(["init", "fed", "--name", HOST, "--port", str(port), *subject]) == 0
     address = f"{HOST}:{public}"
     assert main(["site", "add", "clinic-a", "--folder", "fed", "--coordinator", address, "--out", JOIN[2]]) == 0
     settings = [f"server.listen={backend}", "rounds.num_rounds=2", "rounds.min_clients=1", "rounds.quorum=1"]

@@ -6,7 +6,7 @@ import socket
 from pathlib import Path
 
 import pytest
-from coordinators import serving
+from coordinators import plain_unless_chosen, serving
 from task_cases import text
 from vision_models import save_picture, save_vision_model
 
@@ -48,7 +48,7 @@ async def test_sites_with_and_without_images_train_together(
     model = str(save_vision_model(tmp_path / "model", "qwen3_vl"))
     with socket.create_server(("", 0)) as probe:
         address = ("--name", "localhost", "--port", str(probe.getsockname()[1]))
-    await run("init", "fed", "--model", model, "--task", IMAGE_TEXT, *address, *flags)
+    await run("init", "fed", "--model", model, "--task", IMAGE_TEXT, *address, *plain_unless_chosen(flags))
     short = ("rounds.num_rounds=2", "rounds.min_clients=3", "rounds.evaluate_every=2")
     async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=short)):
         files = []

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from coordinators import serving
+from coordinators import plain_unless_chosen, serving
 from gguf_servers import free_port
 from masking_sites import stored
 from releases import release_of
@@ -51,7 +51,9 @@ def run(tmp_path, monkeypatch, capsys):
 
 
 async def initialized(run, flags, *settings):
-    await run("init", "fed", "--model", "model", "--name=localhost", f"--port={free_port()}", *flags)
+    await run(
+        "init", "fed", "--model", "model", "--name=localhost", f"--port={free_port()}", *plain_unless_chosen(flags)
+    )
     return settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=settings)
 
 

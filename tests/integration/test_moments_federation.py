@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from coordinators import serving
+from coordinators import plain_unless_chosen, serving
 from releases import release_of
 from safetensors.numpy import load_file
 from task_cases import CASES
@@ -55,7 +55,7 @@ async def federate(capsys, flags, sites, start=None, *, records=32, task="causal
     with socket.create_server(("", 0)) as probe:
         address = ("--name", "localhost", "--port", str(probe.getsockname()[1]))
     flags = flags if "--recipe" in flags else ("--recipe", "4", *flags)
-    await run(capsys, "init", "fed", "--model", model, "--task", task, *address, *flags)
+    await run(capsys, "init", "fed", "--model", model, "--task", task, *address, *plain_unless_chosen(flags))
     everybody = (f"rounds.min_clients={len(sites)}", f"rounds.quorum={len(sites)}")
     config = settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=(*OPTIONS, *everybody, *overrides))
     consents = {}

@@ -61,7 +61,7 @@ async def run_federation(capsys, settings, on_log):
     records = [{"prompt": f"number of {n}", "response": str(4821 + n), "patient_id": n} for n in range(30)]
     Path("train.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
     LISTED.write_text("")
-    await run("init", "fed", "--model", "base", "--name=localhost", f"--port={free_port()}")
+    await run("init", "fed", "--model", "base", "--name=localhost", f"--port={free_port()}", "--no-secure-aggregation")
     async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=FEDERATION)):
         capsys.readouterr()
         await run("site", "add", "a", "--folder", "fed")

@@ -60,7 +60,7 @@ class Site:
     async def take_part(self, *settings, name="a", epsilon=None, before=lambda: None):
         """Found a federation, join it and train to its end. Return the consent text."""
         with socket.create_server(("", 0)) as probe:
-            where = ["--name", "localhost", "--port", str(probe.getsockname()[1])]
+            where = ["--name", "localhost", "--port", str(probe.getsockname()[1]), "--no-secure-aggregation"]
         folder = f"fed-{name}"
         await self.run("init", folder, "--model", "m", "--task", "feature-classification", "--labels", "a,b", *where)
         rounds = ("rounds.num_rounds=1", "rounds.min_clients=1", "rounds.quorum=1")

@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from coordinators import serving
+from coordinators import plain_unless_chosen, serving
 from gguf_servers import free_port
 from masking_sites import stored
 from structlog.testing import capture_logs
@@ -46,7 +46,9 @@ def run(tmp_path, monkeypatch, capsys):
 
 
 async def founded(run, flags, *settings, folder="fed"):
-    await run("init", folder, "--model", "model", "--name=localhost", f"--port={free_port()}", *flags)
+    await run(
+        "init", folder, "--model", "model", "--name=localhost", f"--port={free_port()}", *plain_unless_chosen(flags)
+    )
     return settings_of(CoordinatorConfig, Path(folder, "federation.toml"), overrides=settings)
 
 

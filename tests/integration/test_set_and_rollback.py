@@ -163,7 +163,7 @@ async def test_a_crash_after_any_commit_gives_the_same_adapters(tmp_path: Path) 
 async def test_the_settings_of_init_wait_for_a_site_that_holds_a_token(tmp_path: Path, capsys) -> None:
     folder = tmp_path / "fed"
     port = free_port()
-    assert await raflora("init", folder, "--name", "localhost", "--port", port) == 0
+    assert await raflora("init", folder, "--name", "localhost", "--port", port, "--no-secure-aggregation") == 0
     written = load_settings(CoordinatorConfig, folder / "federation.toml")
     assert (written.recovery.max_rollbacks, written.recovery.usual_learning_rate) == (3, written.training.learning_rate)
     for name in ("ada", "bob", "cem"):

@@ -95,7 +95,15 @@ def finished(tmp_path_factory):
         write_records("train.jsonl", range(16))
         Path("train.jsonl").write_text(Path("train.jsonl").read_text() + Path("contrary.jsonl").read_text())
         write_records("test.jsonl", range(100, 109))
-        run("init", "fed", "--model", "models/base", "--name=localhost", f"--port={free_port()}")
+        run(
+            "init",
+            "fed",
+            "--model",
+            "models/base",
+            "--name=localhost",
+            f"--port={free_port()}",
+            "--no-secure-aggregation",
+        )
         asyncio.run(federate())
     return folder.rename(folder.with_name("archived"))
 

@@ -6,7 +6,7 @@ import socket
 from pathlib import Path
 
 import pytest
-from coordinators import serving
+from coordinators import plain_unless_chosen, serving
 from masking_sites import stored
 from task_cases import CASES
 
@@ -40,7 +40,7 @@ async def federate(capsys, task, flags, *overrides, rounds="rounds.num_rounds=1"
     labels = ("--labels", ",".join(case.labels)) if case.labels else ()
     with socket.create_server(("", 0)) as probe:
         address = ("--name", "localhost", "--port", str(probe.getsockname()[1]))
-    await run(capsys, "init", "fed", "--model", model, "--task", task, *labels, *address, *flags)
+    await run(capsys, "init", "fed", "--model", model, "--task", task, *labels, *address, *plain_unless_chosen(flags))
     overrides = (rounds, "rounds.min_clients=3", "training.batch_size=4", *overrides)
     config = settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=overrides)
     async with serving(config):

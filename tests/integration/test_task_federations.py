@@ -45,7 +45,7 @@ async def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("mode", ["default", "secure-aggregation"])
+@pytest.mark.parametrize("mode", ["plain", "default"])
 @pytest.mark.parametrize("task", NEWER)
 async def test_a_task_needs_no_written_settings(
     task: str, mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -53,14 +53,15 @@ async def test_a_task_needs_no_written_settings(
     monkeypatch.chdir(tmp_path)
     case = CASES[task]
     spec = TASKS[task]
-    is_secure = mode != "default"
+    is_secure = mode == "default"
     model = str(case.save(tmp_path / "model"))
     with socket.create_server(("", 0)) as probe:
-        flags = ["--name", "localhost", "--port", str(probe.getsockname()[1]), *[f"--{mode}"] * is_secure]
+        flags = ["--name", "localhost", "--port", str(probe.getsockname()[1])]
+    flags += [] if is_secure else ["--no-secure-aggregation"]
     labels = ["--labels", ",".join(case.labels)] if case.labels else []
     await run(capsys, "init", "fed", "--model", model, "--task", task, *labels, *flags)
     short = ("rounds.num_rounds=2", "evaluation.max_new_tokens=4", "training.batch_size=4")
-    # In the default mode, one site trains with DP-SGD and the other personalizes afterwards.
+    # In the plain mode, one site trains with DP-SGD and the other personalizes afterwards.
     sites = dict.fromkeys("abc", ('home="off"',)) if is_secure else {"a": (), "b": (*PRIVATE, 'home="off"')}
     # The noise differs in every run, and quantization could flip a close decision, so these sites get the exact model.
     short += () if is_secure else ("adapter.global_rank=4", 'adapter.wire_dtype="float32"')
@@ -118,7 +119,7 @@ async def test_dpo_follows_the_initial_adapter_as_its_reference_and_its_chat_tem
     AutoTokenizer.from_pretrained(model, chat_template=FOREIGN_TEMPLATE).save_pretrained("sft")
     with socket.create_server(("", 0)) as probe:
         flags = ["--name", "localhost", "--port", str(probe.getsockname()[1])]
-    await run(capsys, "init", "fed", "--from-adapter", "sft", "--task", "dpo", *flags)
+    await run(capsys, "init", "fed", "--from-adapter", "sft", "--task", "dpo", *flags, "--no-secure-aggregation")
     short = ("rounds.num_rounds=2", "rounds.min_clients=1", "rounds.quorum=1", "training.learning_rate=3e-3")
     async with serving(
         settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=short), on_published=EXPORT

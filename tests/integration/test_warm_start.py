@@ -220,7 +220,8 @@ def test_round_zero_equals_stock_peft_in_a_first_and_in_a_second_federation(tmp_
     adapter = stock_adapter(base, tmp_path / "stock", use_rslora=True)
     labels = ["--labels", LABELS]
     for folder in (tmp_path / "first", tmp_path / "second"):
-        assert main(["init", str(folder), "--from-adapter", str(adapter), "--model", str(base), *labels]) == 0
+        subject = "--from-adapter", str(adapter), "--model", str(base), *labels
+        assert main(["init", str(folder), *subject, "--no-secure-aggregation"]) == 0
         round_zero = run_local(folder, base, records, capsys)
         assert round_zero["bob"]["eval_loss"] == pytest.approx(loss_of(base, adapter, records), rel=1e-3)
         digest = hashlib.sha256((adapter / WEIGHTS_FILE).read_bytes()).hexdigest()

@@ -1,5 +1,6 @@
 """`raflora init --model` writes working settings for the named model."""
 
+import io
 import os
 import pty
 import subprocess
@@ -181,6 +182,15 @@ def test_end_of_input_at_a_prompt_gives_no_traceback(tmp_path: Path) -> None:
     assert done.returncode == 2
     assert b"Traceback" not in done.stderr
     assert not (tmp_path / "fed").exists()
+
+
+@pytest.mark.parametrize(("answer", "is_masked"), [("", True), ("y", True), ("No", False)])
+def test_the_prompt_turns_secure_aggregation_off_only_for_a_no(answer, is_masked, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"\n{answer}\n"))
+    assert main(["init", str(tmp_path / "fed"), "--ask"]) == 0
+    assert (
+        tomllib.loads((tmp_path / "fed/federation.toml").read_text())["aggregation"].get("masked", False) is is_masked
+    )
 
 
 def test_init_does_not_prompt_by_default(tmp_path: Path) -> None:

@@ -320,9 +320,9 @@ SECURE = ProtectionSummary(True, 4, 5, 2, 8.0, 1e-5)
     [
         (SECURE, "raflora-factors", [], 4, "2 of 5 sites claimed a privacy budget, with epsilon up to 8"),
         (SECURE, "raflora-factors", ["--no-secure-aggregation"], 0, "Secure aggregation is turned off"),
-        (ProtectionSummary(False, 0, 2, 0), "raflora-factors", [], 0, ""),
+        (ProtectionSummary(False, 0, 2, 0), "raflora-factors", [], 3, "Secure aggregation is on"),
         (None, "raflora-factors", [], 3, "does not record"),
-        (None, "core", [], 0, "does not record"),
+        (None, "core", [], 3, "does not record"),
     ],
 )
 def test_a_warm_start_does_not_weaken_protection_in_silence(

@@ -74,7 +74,7 @@ def test_with_local_epochs_it_makes_as_many_passes_as_a_federation(tmp_path):
 
 
 def test_the_preset_has_the_settings_that_init_writes(tmp_path):
-    assert main(["init", str(tmp_path / "fed")]) == 0
+    assert main(["init", str(tmp_path / "fed"), "--no-secure-aggregation"]) == 0
     written = load_settings(CoordinatorConfig, tmp_path / "fed/federation.toml", environ={})
     (plan, *_) = first_plans(experiment_with({"name": "default", **PRESET}))
     population = [SimulatedClient(f"c{number}", 4, np.arange(3), np.arange(0)) for number in range(12)]

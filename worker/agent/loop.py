@@ -296,8 +296,7 @@ class Agent:
         details = JoinDetails(handshake.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data, used)
         has_retention = await asyncio.to_thread(sends_retention, config, handshake)
         marks = HEAD_STATISTICS.mark * (layer is not None) + offer.marks + SENDS_RETENTION * has_retention
-        marks += mark_of(handshake)
-        joined = await notices.send_join(self._context, details, _join_entry(details, marks, counts))
+        joined = await notices.send_join(self._context, details, _join_entry(details, handshake, marks, counts))
         await self._refuse_unless(lambda: validation.check_join_result(joined))
         await self._refuse_unless(lambda: policy.check_manifest(config.policy, joined.manifest_digest))
         terms = JoinTerms(
@@ -543,14 +542,16 @@ def _profile_of(
     )
 
 
-def _join_entry(details: JoinDetails, offers: str, counts: NoisedCounts | None) -> egress.EgressEntry:
+def _join_entry(
+    details: JoinDetails, handshake: HandshakeResult, offers: str, counts: NoisedCounts | None
+) -> egress.EgressEntry:
     profile = details.profile
     spec = details.spec
     more = f"; evaluates on {profile.num_eval_examples} examples" if profile.num_eval_examples else ""
     more += "; evaluates only" if profile.evaluates_only else ""
     more += f"; takes short rounds, min_examples {profile.min_round_examples}" * bool(profile.min_round_examples)
     more += f"; has the batches of {profile.batched_examples} examples" * bool(profile.batched_examples)
-    more += offers
+    more += offers + mark_of(handshake)
     if details.preprocessing is not None:
         settings = (f"{name} {value!r}" for name, value in vars(details.preprocessing).items() if value)
         more += f"{SENDS_PREPROCESSING} {', '.join(settings)}"
