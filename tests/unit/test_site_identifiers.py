@@ -115,7 +115,7 @@ def test_an_invented_value_is_taught_only_where_it_is_copied(site, packing):
     copies = re.findall(r"Mrs\. (\w+), account (\d+)\.", read)
     assert len(copies) == len(SURNAMES)
     for name, account in copies:
-        assert f"Thanks Mrs. {name}, {account} has . Ring {HOTLINE}." in "".join(site.taught())
+        assert f"Thanks Mrs. {name}, {account} has. Ring {HOTLINE}." in "".join(site.taught())
 
 
 def test_a_value_in_an_earlier_example_of_a_long_document_is_not_copied(site):
@@ -131,7 +131,7 @@ def test_the_other_models_that_write_text_are_not_taught_a_number(task, tmp_path
     case = CASES[task]
     site = Site(load_model(ModelConfig(path=str(case.save(tmp_path / "model"))), case.order(task)), case.order(task))
     column = {"seq2seq": "target", "dpo": "chosen", "speech-to-text": "transcript"}.get(task, "answer")
-    file = write([{**case.record(n, tmp_path), column: f"9056{n} one"} for n in range(1, 5)])
+    file = write([{**case.record(n, tmp_path), column: f"555-014{n} one"} for n in range(1, 5)])
     settings = usual_settings(Table(task, (), list(read_rows(Path(file), ())), DataConfig(train=file)))
     tokenizer = tokenizer_in(site.model.folder)
     assert all(
@@ -222,7 +222,7 @@ def test_a_file_of_the_command_is_not_replaced_again_and_its_invented_values_are
         shutil.rmtree("clean.jsonl.private")
     site.load("clean.jsonl", identifier_classifiers=MISSING)
     assert all(answer in "".join(site.read()) for answer in answers)
-    assert all(f"has . Ring {HOTLINE}." in text for text in site.taught())
+    assert all(f"has. Ring {HOTLINE}." in text for text in site.taught())
 
 
 def test_a_budget_refuses_a_file_whose_records_were_compared(site):
@@ -238,6 +238,6 @@ def test_a_classifiers_texts_stay(tmp_path, monkeypatch):
     task = "sequence-classification"
     case = CASES[task]
     site = Site(load_model(ModelConfig(path=str(case.save(tmp_path / "model"))), case.order(task)), case.order(task))
-    file = write([{**case.record(n, tmp_path), "text": f"Mr. Quill, 555-014{n}"} for n in range(8)])
-    assert site.load(file, identifier_classifiers=MISSING).data.identifiers == ()
+    file = write([{**case.record(n, tmp_path), "note": f"Mr. Quill, 555-014{n}"} for n in range(8)])
+    assert site.load(file, text_column="note", label_column="mood").data.identifiers == ()
     assert not Path("state/identifiers.secret").exists()
