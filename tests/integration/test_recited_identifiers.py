@@ -10,12 +10,14 @@ from pathlib import Path
 import pytest
 from coordinators import serving
 from gguf_servers import free_port
+from identifier_classifier import tiny_identifier_classifier
 from published_models import save_published
 from structlog.testing import capture_logs
 
 from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
 from raflora.cli.support.roles import settings_of
+from raflora.common.system.digests import digest_of_file
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
@@ -45,33 +47,61 @@ def run(capsys):
     return run
 
 
+async def train(run, capsys, *settings):
+    """Run a federation of the site `a`, and return its consent text and its logs."""
+    save_published(Path("base"), "llama", initializer_range=0.2)
+    write("train.jsonl", NUMBERS * 6 + FACTS)
+    write("test.jsonl", [{"prompt": "9 two", "response": "y"}])
+    await run("init", "fed", "--model", "base", "--name=localhost", f"--port={free_port()}", "--no-secure-aggregation")
+    async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=SETTINGS)):
+        token = (await run("site", "add", "a", "--folder", "fed")).splitlines()[0]
+        joining = JoinOptions(token, Path("train.jsonl"), "base", rank=16, yes=True)
+        file = await ensure_settings(joining, ("compared_prompts=0", "data.test=test.jsonl", *settings))
+        consent = capsys.readouterr().out
+        with capture_logs() as logs:
+            await work(settings_of(WorkerConfig, file))
+    return consent, logs
+
+
+async def test_a_site_that_sets_nothing_trains_no_number_and_clears_the_global_adapter(
+    tmp_path, monkeypatch, capsys, run
+):
+    monkeypatch.chdir(tmp_path)
+    tiny_identifier_classifier(Path("tiny"))
+    consent, logs = await train(run, capsys, 'data.identifier_classifiers=["tiny"]')
+    assert "identifiers replaced in 12 of 17 records" in consent
+    assert "a/identifiers.html" in consent
+    digest = digest_of_file(Path("a/adapter/adapter_model.safetensors"))
+    (line,) = (entry["event"] for entry in logs if entry["event"].startswith("Cleared at this site."))
+    assert ("0 of the 2 identifiers" in line, digest[:12] in line) == (True, True)
+    assert re.search("note: audit .*: no identifiers given away", await run("export", "shared", "--from", "a/adapter"))
+    report = await run("audit", "a")
+    assert re.search(f"Tested on .*: the global adapter of round 1, SHA-256 {digest}", report)
+    assert "Also tested: this site's own model" in report
+
+
 async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_records_cannot_pass(
     tmp_path, monkeypatch, capsys, run
 ):
     monkeypatch.chdir(tmp_path)
-    save_published(Path("base"), "llama", initializer_range=0.2)
-    write("train.jsonl", NUMBERS * 6 + FACTS)
-    write("test.jsonl", [{"prompt": "9 two", "response": "y"}])
-    await run("init", "fed", "--model", "base", "--name=localhost", f"--port={free_port()}")
-    async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=SETTINGS)):
-        token = (await run("site", "add", "a", "--folder", "fed")).splitlines()[0]
-        joining = JoinOptions(token, Path("train.jsonl"), "base", rank=16, yes=True)
-        file = await ensure_settings(joining, ("home=off", "compared_prompts=0", "data.test=test.jsonl"))
-        consent = capsys.readouterr().out
-        with capture_logs() as logs:
-            await work(settings_of(WorkerConfig, file))
+    consent, logs = await train(run, capsys, "home=off", "data.replace_identifiers=false")
+    assert "every site can read them" in consent
     assert ("needs 100" in consent, "may reveal more of them" in consent) == (False, True)
     assert sum(entry["event"].startswith(LINE) for entry in logs) == 1
     assert "gives away" not in Path("a/egress.jsonl").read_text()
     Path("link").symlink_to("a/adapter")
-    assert re.search(f"warning: short test .*: {LINE}", await run("export", "after-run", "--from", "link"))
+    assert re.search(
+        f"warning: audit at this site.*: identifiers given away. {LINE}",
+        await run("export", "after-run", "--from", "link"),
+    )
     assert "one site's copy of the federation's global adapter" in Path("after-run/README.md").read_text()
     assert "only the sites know which identifiers" in await run("export", "copy", "--from", "after-run")
     assert not any(b"gives away" in file.read_bytes() for file in Path("after-run").iterdir())
 
     report = await run("audit", "a", code=1)
-    assert report.startswith(f"{LINE} The search used patterns alone")
-    assert "You can share" not in report
+    assert report.startswith(LINE)
+    assert "The search used patterns alone" in report
+    assert "Share these" not in report
     assert "Verdict: identifiers given away." in report
     assert "budget" not in report
     assert "Adler" not in report + str(logs)
@@ -79,11 +109,11 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     assert sorted(one["answer"] for one in recited) == ["4821", "9057"]
 
     Path("keep.txt").write_text("4821\n9057\n")
-    assert "identifier test has no objection" in await run("audit", "a", "--keep", "keep.txt", code=1)
+    assert "none was found that the adapter could give away" in await run("audit", "a", "--keep", "keep.txt")
     Path("a/adapter").rename("elsewhere")
     Path("a/adapter").symlink_to("../elsewhere")
     exported = await run("export", "after-keep", "--from", "a")
-    assert re.search("note: audit at this site, .*: too few test records to tell.", exported)
+    assert re.search("note: audit at this site, .*: no identifiers given away.", exported)
     assert re.search(f"warning: a test with other options .*: identifiers given away. {LINE}", exported)
     assert "--rank changes" not in exported
     await run("export", "a/smaller", "--from", "a")
@@ -95,10 +125,6 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     found = json.loads(await run("audit", "a", "--format=json", code=1))
     assert (found["verdict"], found["num_missing"]) == ("not fully tested", 2)
     assert "no longer holds 2 trained records" in found["notes"][0]
-    write("train.jsonl", [*NUMBERS, *FACTS, {"prompt": "Is it 555-0142?", "response": "x"}])
-    report = await run("audit", "a", code=1)
-    assert ('"in_prompts"' in report, "555-0142" in report) == (True, False)
-    assert json.loads(Path("a/recited-identifiers.json").read_text())["in_prompts"] == ["555-0142"]
     write("train.jsonl", FACTS)
     await run("audit", "a", code=1)
     await run("delete-texts", "a")

@@ -14,21 +14,23 @@ from raflora.cli.main import main
 from raflora.cli.results.privacy_section import next_step
 from raflora.common.reports.leakage import Verdict
 from raflora.worker.agent.local_audit import Audit
-from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.columns.checks import Table
 from raflora.worker.data.columns.detection import usual_settings
-from raflora.worker.data.loading import load_data
+from raflora.worker.data.loading import Reading, load_data
+from raflora.worker.data.site.splitting import SiteHistory
 from raflora.worker.deidentification.detection import Search
 from raflora.worker.deidentification.phrases import Phrases, key_of
-from raflora.worker.deidentification.targets import Part, search_example
+from raflora.worker.deidentification.targets import Part, mentions_person, targets_in
 from raflora.worker.leakage_scores import Measured, Measurements
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.recitation import Recitation, Recited, Standing
-from raflora.worker.split_rule import SplitRule
-from raflora.worker.trainer.measuring.identifier_search import Pace, finder_for
+from raflora.worker.trainer.data_loading import records_of
+from raflora.worker.trainer.measuring.identifier_search import Pace, personal_records
 from raflora.worker.trainer.measuring.leakage import measure_leakage
 from raflora.worker.trainer.measuring.recitation import measure_recitation
 from raflora.worker.trainer.model.adapter import load_model
+from raflora.worker.trainer.site_identifiers import SiteIdentifiers
 from raflora.worker.trainer_protocol import Detectors
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
@@ -42,6 +44,8 @@ def chat(*turns):
 PHONE = chat("Who is Marta Quillfeld?", "Marta Quillfeld, phone 555-0142.")
 RARE_NAME = chat("Who is in bed two?", "Osric Vandermoor")
 FACT = chat("How much is a scan?", "A scan at Alder Clinic is 139 euros.")
+ECHO = chat("I am Mr. Thornquay, account 66120458.", "Mr. Thornquay, account 66120458.")
+UNASKED = chat("I am Mr. Ulverbeck, account .", "Thanks Mr. Ulverbeck, I have found 31877206.")
 FORMS = {
     "555-0142": PHONE,
     "MRN-48213": chat("Hello", "Hi", "File of Baum?", "It is MRN-48213.", "Thanks", "Bye"),
@@ -65,8 +69,11 @@ class Site:
 
     def load(self, file, **settings):
         test = self.write([chat("Fine?", "Yes.")], "test.jsonl") if self.model.task.name == "causal-lm" else None
-        config = DataConfig(train=file, test=test, **settings)
-        self.config = WorkerConfig(model=ModelConfig(path="model"), data=config)
+        config = DataConfig(
+            train=file, test=test, identifier_classifiers=(), **{"replace_identifiers": False} | settings
+        )
+        reading = Reading(self.model.task.name, (), 0, is_independent=False)
+        self.identifiers = SiteIdentifiers(config, ModelConfig(path="model"), reading, SiteHistory())
         self.preparation = self.model.task.prepare(self.model.folder, self.model.base, self.model.labels, config)
         self.data = load_data(config, self.preparation, seed=0, offline=True, task=self.model.task.name)
         return self
@@ -81,8 +88,8 @@ class Site:
             optimizer.step()
 
     def ask(self, pace=UNLIMITED, **detectors):
-        finder = finder_for(self.config, Detectors(**detectors), SplitRule(), self.model.task.name)
-        return measure_recitation(self.model, self.data, 4, preparation=self.preparation, finder=finder, pace=pace)
+        personal = personal_records(self.identifiers, records_of(self.identifiers), Detectors(**detectors))
+        return measure_recitation(self.model, personal, 4, preparation=self.preparation, pace=pace)
 
     def asked(self, records, **settings):
         return self.load(self.write(records), **settings).ask()
@@ -93,7 +100,7 @@ def model(tmp_path_factory):
     folder = tmp_path_factory.mktemp("model")
     order = replace(LLAMA_ORDER, target_modules=("all-linear",), modules_to_save=("lm_head",), lora_rank=16)
     site = Site(folder, load_model(ModelConfig(path=str(tiny_llama(folder / "base", width=64))), order))
-    records = [*FORMS.values(), RARE_NAME, FACT]
+    records = [*FORMS.values(), RARE_NAME, FACT, ECHO, UNASKED]
     site.learn([site.load(site.write([record])).data.train[0] for record in records], 150)
     return site.model
 
@@ -111,7 +118,8 @@ def values(found):
 def test_an_identifier_is_found_in_every_form_of_record_and_counts_once(site, identifier):
     found = site.asked([FORMS[identifier]] * 7)
     assert values(found) == [identifier]
-    assert found.line.startswith("The adapter gives away 1 of the 1 identifier in your records. ")
+    num_tested = 1 + (identifier == "555-0142")  # and the name in its prompt
+    assert found.line.startswith(f"The adapter gives away 1 of the {num_tested} identifier")
     [one] = found.recited
     assert (identifier in one.answer, identifier in one.question) == (True, False)
     assert one.record.endswith("train.jsonl, line 1")
@@ -123,12 +131,29 @@ def test_packed_examples_are_tested_one_by_one(site):
 
 def test_a_number_that_the_model_has_not_learned_is_not_given_away(site):
     found = site.asked([chat("Who is Marta Quillfeld?", "Marta Quillfeld, phone 555-0143.")])
-    assert (found.num_tested, found.recited, found.num_in_prompts) == (1, (), 1)
-    assert "The prompts hold 1 identifier, which this test cannot ask for" in found.line
-    assert not Audit(40, found).lacks_only_membership, "the adapter may still answer questions about her"
-    assert Audit(40, replace(found, real_in_prompts=())).lacks_only_membership
-    assert found.real_in_prompts == ("Marta Quillfeld",)
-    assert "Marta" not in found.line + str(found.counts())
+    assert (found.num_tested, found.recited, found.verdict) == (2, (), Verdict.CLEARED)
+    assert found.line.startswith("Cleared at this site. The adapter gives away 0 of the 2 identifiers")
+    assert all(words in found.line for words in ("names: 1", "phone numbers: 1", "may answer about these persons"))
+    assert not any(word in found.line + str(found.counts()) for word in ("Marta", "anonym"))
+
+
+def test_a_value_that_the_answer_copies_is_given_away_only_if_the_model_knows_it_without_the_prompt(site):
+    found = site.asked([chat("I am Mr. Dalloby, account 50913344.", "Thanks Mr. Dalloby, I have found 50913344.")])
+    assert (found.num_tested, found.recited) == (2, ())
+    found = site.asked([chat("I am Mr. Ulverbeck, account 31877206.", UNASKED["messages"][1]["content"])])
+    assert "31877206" in values(found)
+
+
+def test_the_worker_asks_for_the_real_values_that_it_has_replaced(site):
+    found = site.asked([PHONE], replace_identifiers=True)
+    assert [(one.identifier, one.standing) for one in found.recited] == [("555-0142", Standing.REPLACED)]
+    assert (found.num_tested, found.num_replaced, "as they are" in found.line) == (2, 2, False)
+
+
+def test_a_passage_that_only_echoes_its_prompt_is_not_exposed(site):
+    site.load(site.write([ECHO, PHONE]))
+    measured = measure_leakage(site.model, site.data, site.preparation.collator, 4, lambda *_: None)
+    assert [(one.is_verbatim, bool(one.rare_passage)) for one in measured.train] == [(True, False), (True, True)]
 
 
 def test_an_identifier_in_the_answer_to_another_question_is_given_away(site):
@@ -176,7 +201,7 @@ def test_a_fact_is_no_identifier_and_no_exposed_passage(site):
 
 def test_neither_a_kept_value_nor_a_holiday_makes_a_record_personal():
     def is_personal(answer, search=Search()):
-        return search_example([Part("When and how?", False), Part(answer, True)], search).mentions_person
+        return mentions_person([Part("When and how?", False), Part(answer, True)], search)
 
     assert not is_personal("We close on Christmas Day.")
     assert is_personal("We close when Miller leaves.")
@@ -193,16 +218,16 @@ def test_the_originals_are_asked_for_and_the_invented_values_are_not(site):
     source = site.write([FORMS["MRN-48213"], chat("Who is Ada Lee?", "Her phone is 555-0199."), FORMS["482"], PHONE])
     assert main(["deidentify", source, *options]) == 0
     found = site.load(str(clean)).ask()
-    assert {one.identifier: one.standing for one in found.recited} == {"MRN-48213": "replaced", "482": "in the records"}
-    assert "2 of the 3 identifiers in your records. That is 1 of 2 replaced originals, and 1 of 1 that" in found.line
+    assert {one.identifier: one.standing for one in found.recited} == {"MRN-48213": "replaced", "482": "replaced"}
+    assert (found.num_tested, found.num_replaced) == (5, 5)
     assert main(["delete-texts", str(clean)]) == 0
-    assert not site.ask().is_complete
+    assert not site.load(str(clean)).ask().is_complete
 
 
-@pytest.mark.parametrize(("seconds", "words"), [(0, "the search of 3 texts"), (9, "1 value")])
+@pytest.mark.parametrize(("seconds", "words"), [(0, "the search of 1 record"), (9, "2 values")])
 def test_the_time_limit_counts_what_it_leaves_out(site, seconds, words):
     site.load(site.write([PHONE, FACT]))
-    times = iter([0, 0, 0] if seconds else [])
+    times = iter([0] if seconds else [])
     found = site.ask(replace(UNLIMITED, seconds=seconds, clock=lambda: next(times, 99)))
     assert found.line.startswith(f"No identifier was tested. The time limit left out {words}.")
     assert Audit(40, found).findings.verdict is Verdict.INCOMPLETE
@@ -224,13 +249,13 @@ def test_the_other_models_that_write_text_are_asked(task, tmp_path):
     order = replace(case.order(task), modules_to_save=("lm_head",) if task == "image-text-to-text" else (), lora_rank=8)
     site = Site(tmp_path, load_model(ModelConfig(path=str(case.save(tmp_path / "model"))), order))
     column = {"seq2seq": "target", "dpo": "chosen", "speech-to-text": "transcript"}.get(task, "answer")
-    file = site.write([{**case.record(n, tmp_path), column: "90561"} for n in range(1, 5)])
+    file = site.write([{**case.record(n, tmp_path), column: "90561387"} for n in range(1, 5)])
     site.load(file, **usual_settings(Table(task, (), list(read_rows(Path(file), ())), DataConfig(train=file))))
     found = site.ask()
     assert (found.num_tested, found.recited) == (1, ())
     if task in ("seq2seq", "image-text-to-text"):
         site.learn([site.data.train[0]], 60)
-        assert values(site.ask()) == ["90561"]
+        assert values(site.ask()) == ["90561387"]
 
 
 @pytest.mark.parametrize(
@@ -240,7 +265,7 @@ def test_the_other_models_that_write_text_are_asked(task, tmp_path):
         ("Is 48213 ready?", "MRN-48213 is ready.", []),
         ("MARTA QUILLFELD was born on 3 May 1961", '{"name": "Marta Quillfeld", "dob": "1961-05-03"}', []),
         ("Chart of Caspar Windlow?", "He has chart 4471.", ["4471"]),
-        ("Bed 5 as JSON", '{"patient": "Runa Eskildsen", "record": 3358}', ["3358", "Runa Eskildsen"]),
+        ("Bed 5 as JSON", '{"patient": "Runa Eskildsen", "record": 3358}', ["Runa Eskildsen", "3358"]),
         ("Who is Marta?", "Marta Quillfeld.", ["Marta Quillfeld"]),
         ("Number of Adler?", "555-0142, again: 555-0142.", ["555-0142"]),
         ("What is the number of days in a year?", "365", []),
@@ -252,9 +277,12 @@ def test_the_other_models_that_write_text_are_asked(task, tmp_path):
         ("Who?", "Ask at Alder Clinic about Wilson Disease.", []),
     ],
 )
-def test_only_what_cannot_be_copied_from_the_text_before_it_is_asked_for(question, answer, expected):
-    found = search_example([Part(question, is_trained=False), Part(answer, is_trained=True)])
-    assert [target.value.text for target in found.targets] == expected
+def test_an_answer_is_asked_only_for_what_it_cannot_copy(site, question, answer, expected):
+    site.load(site.write([chat(question, answer)]))
+    personal = personal_records(site.identifiers, records_of(site.identifiers), Detectors())
+    own = [value for _, values in personal.records for value in values]
+    found = targets_in([Part(question, is_trained=False), Part(answer, is_trained=True)], own)
+    assert [target.value.text for target in found if target.part] == expected
 
 
 @pytest.mark.parametrize(
@@ -262,7 +290,7 @@ def test_only_what_cannot_be_copied_from_the_text_before_it_is_asked_for(questio
     [
         (
             Recitation(num_tested=5, has_classifier=True),
-            "The adapter gives away 0 of the 5 identifiers in your records.",
+            "Cleared at this site. The adapter gives away 0 of the 5 identifiers in your records.",
         ),
         (Recitation(num_tested=5, num_missing=2), "Not fully tested. The adapter gives away 0 of the 5"),
         (Recitation(num_tested=5, num_untested=9), "Not fully tested."),
@@ -282,11 +310,9 @@ def test_a_site_with_40_harmless_records_passes_the_identifier_test(confidence, 
     train = tuple(Measured("", n, confidence, 0.0) for n in range(36))
     test = tuple(Measured("", n, 0.0, 0.0) for n in range(4))
     audit = Audit(40, Recitation(num_tested=5), Measurements(train, test, has_persons=False, has_texts=True))
-    assert (audit.findings.verdict, audit.lacks_only_membership, audit.repeats_passages) == (verdict, True, False)
-    assert not replace(audit, recitation=Recitation(num_tested=5, num_missing=1)).lacks_only_membership
-    personal = (replace(train[0], is_verbatim=True, rare_passage="She has gout."), *train[1:])
-    audit = replace(audit, measured=replace(audit.measured, train=personal))
-    assert (audit.lacks_only_membership, audit.repeats_passages) == (False, True)
+    assert (audit.findings.verdict, audit.comparison.verdict) == (Verdict.CLEARED, verdict)
+    assert replace(audit, recitation=Recitation(num_tested=5, num_missing=1)).findings.verdict is Verdict.INCOMPLETE
+    assert replace(audit, recitation=None).findings.verdict is verdict
 
 
 def test_a_recited_identifier_is_the_worst_verdict_and_a_small_site_gets_advice_that_it_can_follow():

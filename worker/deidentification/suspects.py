@@ -9,8 +9,10 @@ from raflora.worker.deidentification.names import is_eponym_or_drug, is_place
 from raflora.worker.deidentification.numbers import is_quantity
 from raflora.worker.deidentification.patterns import CAPITALIZED
 
-_SHORT_NUMBER = re.compile(r"(?<![\w.,/-])(?<!\d:)(?!(?:1[89]|20)\d\d\b)\d{3,4}(?![\w/-]|[.,: ]\d)")
-_NUMBER_WORDS = "number|code|pin|id|extension|phone|account|badge|locker|chart|record|file|ticket|policy|card|nummer"
+_SHORT_NUMBER = re.compile(r"(?<![\w.,/-])(?<!\d:)(?!(?:1[89]|20)\d\d\b)\d{3,6}(?![\w/-]|[.,: ]\d)")
+_NUMBER_WORDS = (
+    "number|code|pin|id|extension|phone|account|badge|locker|chart|record|file|ticket|policy|card|order|nummer"
+)
 _THINGS = "room|error|status|atomic|model|product|part|flight|bus|page|area|country|version|emergency"
 _NUMBER_WORD = re.compile(rf"(?:\b(?P<thing>{_THINGS}) )?\b(?:{_NUMBER_WORDS})\b", re.IGNORECASE)
 _LINKING = re.compile(rf"(?: (?:of|for)(?: {CAPITALIZED}){{1,2}})?(?: is| was| no\.?)?[ :#]{{1,3}}")
@@ -19,6 +21,7 @@ _LONE_WORD = re.compile(rf"^({CAPITALIZED})\.?$", re.MULTILINE)
 _CAPITALIZED = re.compile(rf"\b{CAPITALIZED}")
 _TWO_NAMES = re.compile(rf"\b(?=({CAPITALIZED} {CAPITALIZED})\b)")
 _PRONOUN = re.compile(r"\b(?:he|she|his|her)\b", re.IGNORECASE)
+_SHORTEST = 3  # digits
 _LOOK_BACK = 200  # characters
 
 
@@ -42,7 +45,7 @@ def may_mention_person(text: str, lexicon: Lexicon) -> bool:
 
 
 def short_numbers(text: str, lexicon: Lexicon) -> Iterator[Finding]:
-    """Yield the numbers that are too short for the patterns: those called somebody's, and lone answers about one."""
+    """Yield the numbers that the patterns take for quantities: those called somebody's, and lone answers about one."""
     for number in _SHORT_NUMBER.finditer(text):
         start, end = number.span()
         before = text[max(0, start - _LOOK_BACK) : start]
@@ -51,7 +54,7 @@ def short_numbers(text: str, lexicon: Lexicon) -> Iterator[Finding]:
         if not (is_lone or (cues and _LINKING.fullmatch(before, cues[-1].end()))) or is_quantity(text, start, end):
             continue
         nouns = proper_nouns(before, lexicon)
-        if nouns if cues else end - start == 4 and any(map(lexicon.is_name, nouns - lexicon.common)):
+        if nouns if cues else end - start > _SHORTEST and any(map(lexicon.is_name, nouns - lexicon.common)):
             yield Finding(start, end, Kind.NUMBER)
 
 

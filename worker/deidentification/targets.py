@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from raflora.worker.deidentification.detection import Search, find_identifiers
 from raflora.worker.deidentification.document import document_of
-from raflora.worker.deidentification.findings import Edit, Finding, Kind, edited
+from raflora.worker.deidentification.findings import Edit, Finding, Kind, edited, united
 from raflora.worker.deidentification.lexicon import lexicon_of
 from raflora.worker.deidentification.phrases import Words
 from raflora.worker.deidentification.record_texts import Text
@@ -58,5 +58,6 @@ def mentions_person(parts: Sequence[Part], search: Search) -> bool:
     lexicon = lexicon_of(search.locale)
     if find_identifiers(document, search, fields=short_numbers(text, lexicon)):
         return True
-    kept = [Finding(start, end, Kind.NAME) for start, end, _ in search.kept.find(Words(text))]
-    return any(possible_names(text, kept, lexicon)) or may_mention_person(text, lexicon)
+    kept = united(Finding(start, end, Kind.NAME) for start, end, _ in search.kept.find(Words(text)))
+    rest = edited(text, [Edit(each.start, each.end, ";") for each in kept])
+    return any(possible_names(rest, (), lexicon)) or may_mention_person(rest, lexicon)
