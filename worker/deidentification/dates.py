@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, timedelta
+from functools import cached_property
 
 from raflora.worker.deidentification.findings import Edit, folded
 from raflora.worker.deidentification.numbers import has_unit, is_owned
@@ -62,18 +63,24 @@ _FORMS = [
     )
 ]
 _DIGITS = re.compile(r"[0-9]+(?:[^0-9\n]{1,24}[0-9]+){0,40}")  # a stretch that the forms search as one
+_HINT = re.compile(  # which every form has
+    rf"[0-9](?:[./] ?[0-9]|-[01]?[0-9]\b|-[0-9]{{2}}-|[0-9]{{7}}|[月월]|[snrt][tdh])|(?<![^\W\d])(?:{_NAMES})(?![^\W\d])",
+    re.IGNORECASE,
+)
 _BEFORE_A_DATE = re.compile(
     r"\b(?:on|since|until|till|by|due|dated?|dob|born|seen|admitted|discharged|am|vom|bis|zum|seit|ab|le|el):? ?$",
     re.IGNORECASE,
 )
 _NUMERIC = r"[0-9]{1,2}[./][0-9]{1,2}(?:[./][0-9]{0,4})?"
-# From 8/10 to 3/10 goes a score.
-_RANGE = re.compile(rf"(?<![0-9])(?![0-9]+/(5|10)\D+[0-9]+/\1(?![0-9/])){_NUMERIC} ?(?:-|to|and|bis|und) ?{_NUMERIC}")
+_RANGE = re.compile(rf"(?<![0-9]){_NUMERIC} ?(?:-|to|and|bis|und) ?{_NUMERIC}")
+_FRACTION = re.compile("(?:[1-9]|10)/(?:[2-9]|10)")  # or a score
+_BEFORE_A_FRACTION = re.compile(r"\b(?:by|since|until) $", re.IGNORECASE)
 _FRACTION_OF = re.compile(r" (?:of|tab|cup|dose|tsp|inch|strength|scale|pain)|[%=*+]")
 _LONGEST = 32  # characters of a date
 _ORDINALS = {1: "st", 2: "nd", 3: "rd", 21: "st", 22: "nd", 23: "rd", 31: "st"}
 _LEAP_YEAR = 2000
 _MID_MONTH = 15
+_MOST_MODELS = 64
 
 
 @dataclass(frozen=True)
@@ -87,7 +94,7 @@ class Shift:
     def edits(self, written: re.Match[str]) -> list[Edit]:
         """Return the edits that move one of `written_dates`."""
         parts = written.groupdict()
-        old, day, month = next(_readings(written, self.is_day_first, self._full_dates()))
+        old, day, month = next(_readings(written, self.is_day_first, () if _is_full(written) else self._models))
         new = old + timedelta(self.days)
         numbers = [parts[group] for group in (day, month) if (parts.get(group) or "").isdecimal()]
         is_padded = any(each[0] == "0" for each in numbers) or list(map(len, numbers)) == [2, 2]
@@ -104,10 +111,12 @@ class Shift:
         texts["year"] = str(last.year)[-len(parts.get("year") or "") :]
         return sorted(Edit(*written.span(group), text) for group, text in texts.items() if parts.get(group))
 
-    def _full_dates(self) -> list[date]:
+    @cached_property
+    def _models(self) -> list[date]:
+        """The known dates: the full ones first, and then the latest."""
         found = (each for value in self.known for each in written_dates(value) if each.groupdict().get("month"))
         readings = [(_is_full(each), next(_readings(each, self.is_day_first))[0]) for each in found]
-        return [day for _, day in sorted(readings, reverse=True)]
+        return [day for _, day in sorted(set(readings), reverse=True)[:_MOST_MODELS]]
 
 
 def dates_in(text: str, *, with_partial: bool = False) -> Iterator[re.Match[str]]:
@@ -120,6 +129,8 @@ def written_dates(text: str) -> Iterator[re.Match[str]]:
     done = 0
     for digits in _DIGITS.finditer(text):  # much faster than the forms
         around = max(done, digits.start() - _LONGEST), digits.end() + 2 * _LONGEST
+        if not _HINT.search(text, *around):
+            continue
         found = [each for form in _FORMS for each in form.finditer(text, *around) if each.start() < digits.end()]
         for each in sorted(found, key=lambda each: (each.start(), -each.end())):
             if each.start() >= done and any(_readings(each, True)):
@@ -161,6 +172,8 @@ def _is_meant(written: re.Match[str]) -> bool:
     if parts.get("mark"):
         if written["mark"] == "." and not text.startswith(".", end):
             return False
+        if _FRACTION.fullmatch(written[0]):
+            return is_announced and not _BEFORE_A_FRACTION.search(text, max(0, start - _LONGEST), start)
         is_padded = written["day"][0] == "0" or (written["mark"] == "/" and written["month"][0] == "0")
         ranges = _RANGE.finditer(text, max(0, start - _LONGEST), end + _LONGEST)
         return is_announced or is_padded or any(each.start() <= start < each.end() for each in ranges)

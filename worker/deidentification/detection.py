@@ -9,9 +9,9 @@ from dataclasses import dataclass, field, replace
 
 from raflora.worker.deidentification.dates import dates_in
 from raflora.worker.deidentification.document import Document
-from raflora.worker.deidentification.findings import UNSPACED, WORD, Detector, Finding, Kind, united
+from raflora.worker.deidentification.findings import UNSPACED, WORD, Detector, Finding, Kind, folded, united
 from raflora.worker.deidentification.labels import Prediction
-from raflora.worker.deidentification.lexicon import DEFAULT_LOCALE, lexicon_of
+from raflora.worker.deidentification.lexicon import DEFAULT_LOCALE, Lexicon, lexicon_of
 from raflora.worker.deidentification.mentions import is_used_as_name, mentions_of
 from raflora.worker.deidentification.names import (
     labeled_names,
@@ -21,7 +21,7 @@ from raflora.worker.deidentification.names import (
     without_common_end,
 )
 from raflora.worker.deidentification.numbers import codes_without_digits
-from raflora.worker.deidentification.patterns import is_birth_date, pattern_findings
+from raflora.worker.deidentification.patterns import is_birth_date, numbers_and_dates, pattern_findings
 from raflora.worker.deidentification.phrases import Phrases, Words, key_of
 from raflora.worker.deidentification.predicted import predicted_findings
 from raflora.worker.deidentification.tables import quantity_cells, table_findings
@@ -83,7 +83,7 @@ def find_identifiers(
     found = [part for each in found for part in _separate_numbers(text, each, lone)]
     found += repeats(found)
     if found or known:  # a date in a record about a person is that person's
-        completed = [with_last_name(text, each, lexicon) for each in united(found)]
+        completed = [with_last_name(text, each, lexicon) for each in _first_names(text, found, lexicon)]
         doubted = [part for each in _in_doubt(text, found) for part in _separate_numbers(text, each, lone)]
         more = {*unkept([*completed, *doubted])} - {*found}
         found += [*more, *repeats([*found, *more])] if more else []
@@ -131,6 +131,17 @@ def _separate_numbers(text: str, finding: Finding, lone: Collection[str]) -> lis
     ]
 
 
+def _first_names(text: str, found: Sequence[Finding], lexicon: Lexicon) -> Iterator[Finding]:
+    """Yield the lone words that are a first name: a usual one, or a marked one that ends no name of the record."""
+    names = [(each, folded(text[each.start : each.end])) for each in found if each.kind is Kind.NAME]
+    marked = {key for each, key in names if each.detector is Detector.CLASSIFIER and not key.endswith("s")}
+    marked -= {key.rpartition(" ")[2] for _, key in names if " " in key}
+    for each in united(each for each, _ in names):
+        key = folded(text[each.start : each.end])
+        if WORD.fullmatch(key) and (key in marked or lexicon.is_given_name(key)):
+            yield each
+
+
 def _in_doubt(text: str, found: Sequence[Finding]) -> Iterator[Finding]:
     """Yield the dates and the short numbers of a text about a person. A known number is no date."""
     numbers = {
@@ -138,8 +149,8 @@ def _in_doubt(text: str, found: Sequence[Finding]) -> Iterator[Finding]:
         for each in found
         if each.kind is Kind.NUMBER and each.detector is not Detector.CLASSIFIER
     }
-    for each in pattern_findings(text, is_personal=True):
-        if each.kind is Kind.NUMBER or (each.kind is Kind.DATE and text[each.start : each.end] not in numbers):
+    for each in numbers_and_dates(text, is_personal=True):
+        if each.kind is not Kind.DATE or text[each.start : each.end] not in numbers:
             yield each
 
 

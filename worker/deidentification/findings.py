@@ -15,7 +15,7 @@ WORD = re.compile(rf"\d+|{LETTER}+(?:[{_VOWEL_SIGNS}]+{LETTER}*)*|[{_UNSPACED}](
 UNSPACED = re.compile(f"[{_UNSPACED}]")
 _PLAIN_LETTERS: dict[int, int | str] = {  # those that Unicode does not decompose, and katakana as hiragana
     **str.maketrans("ıłøđðħ", "iloddh"),
-    **str.maketrans({"æ": "ae", "œ": "oe", "þ": "th"}),
+    **{ord(letter): plain for letter, plain in (("æ", "ae"), ("œ", "oe"), ("þ", "th"))},
     **{code: code - 0x60 for code in range(0x30A1, 0x30F7)},
 }
 

@@ -8,13 +8,12 @@ from collections.abc import Iterator
 
 from raflora.worker.deidentification.findings import UNSPACED, WORD, Detector, Finding, Kind, folded
 from raflora.worker.deidentification.lexicon import Lexicon
-from raflora.worker.deidentification.names import is_eponym_or_drug
+from raflora.worker.deidentification.names import is_eponym_or_drug, is_greeted, with_last_name
 from raflora.worker.deidentification.numbers import is_quantity
 from raflora.worker.deidentification.phrases import Phrases, Words
 from raflora.worker.deidentification.word_lists import DETERMINERS, FUNCTION_WORDS
 
 _TITLE = re.compile(r"\b(?:mrs?|ms|miss|mx|dr|prof|herrn?|frau|mme|sra?|name is|name:)\.? $", re.IGNORECASE)
-_GREETING = re.compile(r"\b(?:dear|hi|hello|thanks|thank you|regards),? $", re.IGNORECASE)
 _SENTENCE_START = re.compile(r"(?:^|[.!?:|\n•-])[\s\"'(#>]*$")
 _WORD_BEFORE = re.compile(r"(\w+)([ -])$")
 _WORD_AFTER = re.compile(r" (\w+)")
@@ -89,7 +88,8 @@ def is_used_as_name(text: str, start: int, end: int, lexicon: Lexicon, *, is_own
     if _NOT_A_NAME.match(text, end) and (_SENTENCE_START.search(before) or not is_own):
         return False
     if word.islower():
-        return bool(_GREETING.search(before) and re.match(r"[,.!\n]|$", text[end : end + 1]))
+        is_full = is_own and with_last_name(text, Finding(start, end, Kind.NAME), lexicon).end > end
+        return is_full or is_greeted(text, start, end)
     if previous and previous[2] == "-":
         return len(previous[1]) > 1 and previous[1].istitle()  # a double name, and no X-Ray
     following = _WORD_AFTER.match(text, end)
@@ -107,7 +107,7 @@ def is_used_as_name(text: str, start: int, end: int, lexicon: Lexicon, *, is_own
 
 def _user_names(words: Words, values: Phrases[Kind], is_own: bool) -> Iterator[tuple[int, int]]:
     """Yield the words that are made of a known name, such as adalee, aquillfeld or alee77."""
-    names = [key for key, kind in values.meanings.items() if kind is Kind.NAME] if is_own else []
+    names = {key for key, kind in values.meanings.items() if kind is Kind.NAME} if is_own else set()
     for index, key in enumerate(words.keys if values.meanings else ()):
         start, end = words.found[index].span()
         if not key.isalpha() or key in values.meanings:

@@ -18,7 +18,7 @@ _TITLE_WORDS = """
 """
 _TITLES = frozenset(_TITLE_WORDS.split()).union(PARTICLES)
 _ILLNESS = (
-    "disease|syndrome|disorder|palsy|lymphoma|sarcoma|anemia|ataxia|dystrophy|dysplasia|anomaly|malformation|"
+    "disease|syndrome|disorder|palsy|paralysis|lymphoma|sarcoma|anemia|ataxia|dystrophy|dysplasia|anomaly|malformation|"
     "thyroiditis|phenomenon|reflex|criteria|maneuver|esophagus|syndrom|krankheit|zeichen"
 )
 _OWNED = "tumou?r|procedure|score|scale|catheter|bod(?:y|ies)"  # after a possessive or a full name, a patient's own
@@ -47,6 +47,8 @@ _LOWER_PARTS = re.compile(
     r"(?: [^\W\d_]{2,30}(?:[-'][^\W\d_]{2,30})?){1,3}?(?= ?(?:[-,.;!(\n\d]|$)| (?:here|and|from|my)\b)"
 )
 _SAINT = re.compile(r"\b(?:St\.?|Saint|San|Santa|Sankt) $")
+_GREETING = re.compile(r"\b(?:dear|hi|hello|thanks|thank you|sorry|sure|welcome|regards),? $", re.IGNORECASE)
+_LOOK_BACK = 12  # characters
 _MOST_WORDS = 6  # of a name with its titles
 _MOST_PARTS = 2  # after the first name
 
@@ -98,6 +100,11 @@ def is_place(text: str, end: int) -> bool:
     return _PLACE.match(text, end) is not None
 
 
+def is_greeted(text: str, start: int, end: int) -> bool:
+    """Return whether somebody is addressed by this word, as in "Thanks Will,"."""
+    return bool(_GREETING.search(text, max(0, start - _LOOK_BACK), start)) and text[end : end + 1] in ",.!\n"
+
+
 def is_company(text: str, end: int) -> bool:
     """Return whether a word such as Ltd or Energy follows the word that ends here."""
     return _COMPANY_END.match(text, end) is not None
@@ -117,7 +124,10 @@ def names_after_first_names(words: Words, lexicon: Lexicon) -> Iterator[Finding]
         if len(key) < 3 or not lexicon.is_given_name(key) or text.startswith("'t", word.end()):
             continue
         if not word[0][0].isupper():
-            if key in lexicon.alone and not lexicon.is_ordinary(key) and _introduction(text, word.start()) == "words":
+            is_rare = key in lexicon.alone and not lexicon.is_ordinary(key)
+            rest = _LOWER_PARTS.match(text, word.end())
+            is_full = rest is not None and key not in lexicon.common and folded(rest[0][1:]) in lexicon.last
+            if (is_rare or is_full) and _introduction(text, word.start()) == "words":
                 yield Finding(*word.span(), Kind.NAME)
             continue
         end = word.end()
@@ -131,8 +141,9 @@ def names_after_first_names(words: Words, lexicon: Lexicon) -> Iterator[Finding]
                 break
             end = part.end()
             previous = following
+        is_alone = key in lexicon.alone or (key not in FUNCTION_WORDS and is_greeted(text, *word.span()))
         is_name = end > word.end() or (
-            key in lexicon.alone and word[0].istitle() and not _SAINT.search(text, max(0, end - 20), word.start())
+            is_alone and word[0].istitle() and not _SAINT.search(text, max(0, end - 20), word.start())
         )
         is_medical = is_name and is_eponym_or_drug(text, word.start(), end, by_ending=end == word.end())
         if is_name and not is_medical and not is_place(text, end):
@@ -142,10 +153,10 @@ def names_after_first_names(words: Words, lexicon: Lexicon) -> Iterator[Finding]
 def with_last_name(text: str, finding: Finding, lexicon: Lexicon) -> Finding:
     """Extend a lone first name by the rest of the name. In lower case, it must be one with which somebody begins."""
     first = text[finding.start : finding.end]
-    if finding.kind is not Kind.NAME or not WORD.fullmatch(first):
-        return finding
     introduction = _introduction(text, finding.start)
-    rest = NAME_PART.match(text, finding.end) if first.istitle() else None
+    rest = None if first.islower() else NAME_PART.match(text, finding.end)
+    if rest and rest[0].isupper() != first.isupper():
+        return finding
     if rest is None and (introduction == "words" or (introduction and first.islower())):
         rest = _LOWER_PARTS.match(text, finding.end)
     if rest is None or is_company(text, rest.end()):
@@ -164,13 +175,14 @@ def without_common_end(text: str, finding: Finding, lexicon: Lexicon) -> Finding
 
 def _introduction(text: str, start: int) -> str:
     """Return "words" after words such as "this is", "line" at the start of a line, and otherwise ""."""
-    found = _INTRODUCTION.search(text, max(0, start - 10), start)
+    found = _INTRODUCTION.search(text, max(0, start - _LOOK_BACK), start)
     return "" if found is None else "words" if found["line"] is None else "line"
 
 
 def _may_follow(previous: str, part: str, lexicon: Lexicon) -> bool:
     is_open = lexicon.is_given_name(previous) or previous.endswith(".")
-    if previous in lexicon.common or not is_open:
+    is_word = previous in lexicon.common or (previous in ALSO_NAMES and previous not in lexicon.alone)
+    if is_word or not is_open:
         return part.endswith(".") or (part in lexicon.last and part not in lexicon.common)
     is_word = part in ORGANIZATIONS or part in FUNCTION_WORDS or (part in lexicon.common and part not in ALSO_NAMES)
     return not is_word or part in lexicon.last or len(part) == 1

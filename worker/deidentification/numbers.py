@@ -31,9 +31,10 @@ _CUES = {
         tariff model""",
     _Cue.MEASURED: """
         amount total subtotal sum price cost fee charge balance salary income revenue profit budget payment paid pay
-        owe refund transferamount worth limit value quantity qty count level load rate result score reading usage
+        owe refund charged spent worth limit value quantity qty count level load rate result score reading usage
         consumption mileage odometer distance altitude area volume weight height size population dose titer titre
-        pressure bp pulse hr glucose sodium potassium platelet plt wbc hcg ck ferritin betrag summe preis wert""",
+        pressure bp pulse hr glucose sodium potassium platelet plt wbc hcg ck ferritin betrag summe preis wert
+        zahlerstand kontostand""",
 }
 _CUE_OF = {word: cue for cue, words in _CUES.items() for word in words.split()}
 _NUMBER_WORDS = word_set("number no nr num id code digit reference #")
@@ -47,7 +48,8 @@ _LINKS = word_set("is are was ist lautet in with s and or ct cm concept")  # may
 _CALLS = re.compile(r"phone|\btel|fax|mobil|\bcell\b|\bcall|\bring\b|\breach|handy|pager|whatsapp", re.IGNORECASE)
 _ASKED = re.compile(r"\b(?:id|mrn|pin|zip|account|nummer|nr|(?<!the )number(?! of))\b", re.IGNORECASE)
 _STATED = re.compile(r"\b(?:is|was|were|are|of|to|from|at|about|than|by|shows?|reads?|has|had|war|auf|von) $")
-_CLAUSE_END = re.compile(r"[!?;\n]|, (?=[a-z]+ [a-z])|(?<=\w{5})\. |\. (?=[A-Z])")
+_HOW_MUCH = re.compile(r"\bhow (?:many|much|long|far|high)|\d ?[*+^=] ?\d")
+_CLAUSE_END = re.compile(r"[!?;\n]|<<|, (?=[a-z]+ [a-z])|(?<=\w{5})\. |\. (?=[A-Z])")
 _WORD = re.compile(r"[nx][mpc]_|[^\W\d_]+|#")
 
 # A lone number of one or two digits counts only as a part of a code.
@@ -170,8 +172,8 @@ def _cue_before(text: str, start: int) -> _Cue:
             return _Cue.PUBLIC if not num_others else _Cue.NONE
         elif is_numbered or word in _OWNERS - _PRONOUNS or word in ("for", "on", "call"):
             break
-        elif cue is _Cue.MEASURED:
-            return cue
+        elif cue is _Cue.MEASURED or word.endswith("amount"):
+            return _Cue.MEASURED
         else:
             num_others += 1
     return _Cue.OWNED if is_numbered and words[0] in ("id", "nr") else _Cue.NONE
@@ -242,16 +244,21 @@ def _number_at(text: str, found: re.Match[str], is_personal: bool) -> Finding | 
         if is_list or _QUANTITY.fullmatch(value):
             return None
         is_spaced = longest <= 3 or (len(groups) == 2 and num_digits < 10 and value[0] != "0")
-        is_in_doubt = num_digits < _LONG or " - " in value or (is_spaced and not re.search(r"-|(\..+){3}", value))
-        if is_in_doubt and not is_phone and not _is_meant(text, start, is_personal):
+        is_joined = "-" in value or value.count(".") == 3  # as an IP address is
+        is_in_doubt = num_digits < _LONG or " - " in value or (is_spaced and not is_joined)
+        if is_in_doubt and not is_phone and not _is_meant(text, start, end, is_personal):
             return None
     return Finding(start, end, Kind.PHONE if is_phone and num_digits <= 15 else Kind.NUMBER)
 
 
-def _is_meant(text: str, start: int, is_personal: bool) -> bool:
-    """Return whether a number in doubt identifies: it is called one, or is beside a person and no stated value."""
+def _is_meant(text: str, start: int, end: int, is_personal: bool) -> bool:
+    """Return whether a number in doubt identifies: it is called one, stands alone, or is unexplained beside a person."""
     before = text[max(0, start - _LOOK_BACK) : start]
-    last = _WORD.findall(before.lower())[-2:]
+    if not before[-1:].strip("\n") and not text[end : end + 1].strip("\n"):
+        question = text[max(0, start - 3 * _LOOK_BACK) : start].lower()
+        cues = {_CUE_OF.get(word) for word in _WORD.findall(question)}
+        return not _HOW_MUCH.search(question) and cues.isdisjoint((_Cue.MEASURED, _Cue.PUBLIC))
+    last = _WORD.findall(re.sub("[A-Z]{1,4}[-/]$", "", before).lower())[-2:]
     is_called = any(word in _NUMBER_WORDS - {"code"} for word in last) or (last and last[-1] in _OWNERS)
     if is_called and "number of" not in before:
         return True

@@ -97,11 +97,8 @@ _HOUSE_NUMBER = re.compile(rf"{_CAPITAL}[a-zß-ÿ]{{2,40}}+[.,]? ?[0-9]")
 _LOOK_BACK = 64  # characters
 
 
-def pattern_findings(text: str, *, is_personal: bool = False) -> list[Finding]:
-    """Return what the patterns find, which may overlap.
-
-    Any date, and a number in doubt, counts in a text that has another identifier or that `is_personal`.
-    """
+def pattern_findings(text: str) -> list[Finding]:
+    """Return what the patterns find, which may overlap. Any date counts in a text that has a name or an address."""
     found = [*_emails(text)]
     for named in (each for pattern in _ANNOUNCED_NAMES for each in pattern.finditer(text)):
         if named[0].startswith("ame") or not text[named.start() - 1 : named.start()].isalpha():
@@ -110,11 +107,14 @@ def pattern_findings(text: str, *, is_personal: bool = False) -> list[Finding]:
         return found
     found += [Finding(*each.span("value"), Kind.LOGIN) for each in _SECRET.finditer(text)]
     found += _addresses(text)
+    return [*found, *numbers_and_dates(text, is_personal=bool(found))]
+
+
+def numbers_and_dates(text: str, *, is_personal: bool) -> list[Finding]:
+    """Return those that identify by themselves, or with `is_personal` all that do in a text about a person."""
     dates = [Finding(*each.span(), Kind.DATE) for each in dates_in(text, with_partial=True)]
-    births = [date for date in dates if is_birth_date(text, date.start)]
-    without_dates = _blanked(text, dates)
-    is_personal = is_personal or bool(found or births or any(numbers_in(without_dates)))
-    return [*found, *numbers_in(without_dates, is_personal=True), *dates] if is_personal else []
+    numbers = numbers_in(_blanked(text, dates), is_personal=is_personal)
+    return [*numbers, *(date for date in dates if is_personal or is_birth_date(text, date.start))]
 
 
 def is_birth_date(text: str, start: int) -> bool:

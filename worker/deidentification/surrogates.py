@@ -161,7 +161,7 @@ class Surrogates:
             self._spellings.same_as(key) if self._lexicon.is_name(key) else self._spellings.base_of(key, _SHORTEST_STEM)
         )
         if base and base.isascii() == key.isascii():
-            return self._names[base] + (word[len(base) :].lower() if key.startswith(base) else "")
+            return self._names[base] + (key.removeprefix(base) if key.startswith(base) else "")
         script = _SCRIPTS.get(unicodedata.name(word[0], "").partition(" ")[0])
         has_script = names_of(self._locale).last[0] > "\u0370"
         names = names_of(script if script and not has_script else self._locale)

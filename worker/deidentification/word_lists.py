@@ -43,8 +43,8 @@ ALSO_NAMES = word_set("""
     hook hope hopper horn horse house hug hunt hunter hurt hyde ice iris iron ivory ivy jack jade jasmine jet jewel
     jolly joy judge june just justice keen kettle key kid kidney king kit kitchen knee knight knot lace lake lamb lamp
     lance land lane large lark last law lawn lay lea lead leaf lean leak ledger lee leech lemon light lily link lion
-    little liver lock lodge long lord love low luck lung lynch main major mann manor maple marble march marina mark
-    marks marrow marsh marshal mason mass master max may mayor meadow means meek melody mercy merry mild miles mill
+    little liver lock lodge long lord love low luck lung lynch main major mann manor maple marble march marina marine
+    mark marks marrow marsh marshal mason mass master max may mayor meadow means meek melody mercy merry mild miles mill
     miller mills miner mint mole money monk moody moon moor more morning moss mount mouse nail neat nettle new nice
     nick night noble noon north nurse nut oak ocean olive orange organ pace pack page pain palm park parks parish
     parson pass pat patch patience payer peace peach peak pearl peck peel pen penny pepper piper pick pierce pike pill
