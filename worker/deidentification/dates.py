@@ -63,10 +63,8 @@ _FORMS = [
     )
 ]
 _DIGITS = re.compile(r"[0-9]+(?:[^0-9\n]{1,24}[0-9]+){0,40}")  # a stretch that the forms search as one
-_HINT = re.compile(  # which every form has
-    rf"[0-9](?:[./] ?[0-9]|-[01]?[0-9]\b|-[0-9]{{2}}-|[0-9]{{7}}|[月월]|[snrt][tdh])|(?<![^\W\d])(?:{_NAMES})(?![^\W\d])",
-    re.IGNORECASE,
-)
+_LETTERS = re.compile(r"[^\W\d]{3,}")
+_WITHOUT_A_NAME = re.compile(r"[0-9](?:[./] ?[0-9]|-[0-9]{1,2}\b|[0-9]{7}|[月월]|[snrt][tdh])")  # a sign of such a date
 _BEFORE_A_DATE = re.compile(
     r"\b(?:on|since|until|till|by|due|dated?|dob|born|seen|admitted|discharged|am|vom|bis|zum|seit|ab|le|el):? ?$",
     re.IGNORECASE,
@@ -129,7 +127,8 @@ def written_dates(text: str) -> Iterator[re.Match[str]]:
     done = 0
     for digits in _DIGITS.finditer(text):  # much faster than the forms
         around = max(done, digits.start() - _LONGEST), digits.end() + 2 * _LONGEST
-        if not _HINT.search(text, *around):
+        words = map(folded, _LETTERS.findall(text, *around))
+        if MONTHS.keys().isdisjoint(words) and not _WITHOUT_A_NAME.search(text, *around):
             continue
         found = [each for form in _FORMS for each in form.finditer(text, *around) if each.start() < digits.end()]
         for each in sorted(found, key=lambda each: (each.start(), -each.end())):

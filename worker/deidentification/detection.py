@@ -85,7 +85,8 @@ def find_identifiers(
     if found or known:  # a date in a record about a person is that person's
         completed = [with_last_name(text, each, lexicon) for each in _first_names(text, found, lexicon)]
         doubted = [part for each in _in_doubt(text, found) for part in _separate_numbers(text, each, lone)]
-        more = {*unkept([*completed, *doubted])} - {*found}
+        spans = {(each.start, each.end) for each in found}
+        more = unkept(each for each in (*completed, *doubted) if (each.start, each.end) not in spans)
         found += [*more, *repeats([*found, *more])] if more else []
     return united(found)
 

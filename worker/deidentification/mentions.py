@@ -27,6 +27,7 @@ _ACTS = re.compile(  # what a person does, and a rash does not
 _IS_SUBJECT = re.compile(rf"[,.!?:]| (?:{_AUXILIARY}|and|here|\w+ed|takes|needs|left|went|took)\b")
 _GAPS = (" ", ", ")  # between a first and a last name
 _LONGEST_QUANTITY = 4  # digits; a longer known number is the same one wherever it stands
+_SHORTEST_JOINED = 6  # letters of a first and a last name in one word
 _LOOK_BACK = 24  # characters
 
 
@@ -110,7 +111,7 @@ def _user_names(words: Words, values: Phrases[Kind], is_own: bool) -> Iterator[t
     names = {key for key, kind in values.meanings.items() if kind is Kind.NAME} if is_own else set()
     for index, key in enumerate(words.keys if values.meanings else ()):
         start, end = words.found[index].span()
-        if not key.isalpha() or key in values.meanings:
+        if len(key) < _SHORTEST_JOINED or key in values.meanings:
             is_joined = False
         else:
             halves = (f"{key[:cut]} {key[cut:]}" for cut in range(2, min(len(key), _LOOK_BACK) - 1))

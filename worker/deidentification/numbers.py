@@ -252,7 +252,7 @@ def _number_at(text: str, found: re.Match[str], is_personal: bool) -> Finding | 
 
 
 def _is_meant(text: str, start: int, end: int, is_personal: bool) -> bool:
-    """Return whether a number in doubt identifies: it is called one, stands alone, or is unexplained beside a person."""
+    """Return whether a number in doubt identifies: it is called one, is alone, or is unexplained beside a person."""
     before = text[max(0, start - _LOOK_BACK) : start]
     if not before[-1:].strip("\n") and not text[end : end + 1].strip("\n"):
         question = text[max(0, start - 3 * _LOOK_BACK) : start].lower()
