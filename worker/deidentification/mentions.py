@@ -8,13 +8,12 @@ from collections.abc import Iterator
 
 from raflora.worker.deidentification.findings import UNSPACED, WORD, Detector, Finding, Kind, folded
 from raflora.worker.deidentification.lexicon import Lexicon
-from raflora.worker.deidentification.names import is_eponym_or_drug
+from raflora.worker.deidentification.names import is_eponym_or_drug, is_greeted, with_last_name
 from raflora.worker.deidentification.numbers import is_quantity
 from raflora.worker.deidentification.phrases import Phrases, Words
 from raflora.worker.deidentification.word_lists import DETERMINERS, FUNCTION_WORDS
 
 _TITLE = re.compile(r"\b(?:mrs?|ms|miss|mx|dr|prof|herrn?|frau|mme|sra?|name is|name:)\.? $", re.IGNORECASE)
-_GREETING = re.compile(r"\b(?:dear|hi|hello|thanks|thank you|regards),? $", re.IGNORECASE)
 _SENTENCE_START = re.compile(r"(?:^|[.!?:|\n•-])[\s\"'(#>]*$")
 _WORD_BEFORE = re.compile(r"(\w+)([ -])$")
 _WORD_AFTER = re.compile(r" (\w+)")
@@ -28,6 +27,7 @@ _ACTS = re.compile(  # what a person does, and a rash does not
 _IS_SUBJECT = re.compile(rf"[,.!?:]| (?:{_AUXILIARY}|and|here|\w+ed|takes|needs|left|went|took)\b")
 _GAPS = (" ", ", ")  # between a first and a last name
 _LONGEST_QUANTITY = 4  # digits; a longer known number is the same one wherever it stands
+_SHORTEST_JOINED = 6  # letters of a first and a last name in one word
 _LOOK_BACK = 24  # characters
 
 
@@ -89,7 +89,8 @@ def is_used_as_name(text: str, start: int, end: int, lexicon: Lexicon, *, is_own
     if _NOT_A_NAME.match(text, end) and (_SENTENCE_START.search(before) or not is_own):
         return False
     if word.islower():
-        return bool(_GREETING.search(before) and re.match(r"[,.!\n]|$", text[end : end + 1]))
+        is_full = is_own and with_last_name(text, Finding(start, end, Kind.NAME), lexicon).end > end
+        return is_full or is_greeted(text, start, end)
     if previous and previous[2] == "-":
         return len(previous[1]) > 1 and previous[1].istitle()  # a double name, and no X-Ray
     following = _WORD_AFTER.match(text, end)
@@ -107,10 +108,10 @@ def is_used_as_name(text: str, start: int, end: int, lexicon: Lexicon, *, is_own
 
 def _user_names(words: Words, values: Phrases[Kind], is_own: bool) -> Iterator[tuple[int, int]]:
     """Yield the words that are made of a known name, such as adalee, aquillfeld or alee77."""
-    names = [key for key, kind in values.meanings.items() if kind is Kind.NAME] if is_own else []
+    names = {key for key, kind in values.meanings.items() if kind is Kind.NAME} if is_own else set()
     for index, key in enumerate(words.keys if values.meanings else ()):
         start, end = words.found[index].span()
-        if not key.isalpha() or key in values.meanings:
+        if len(key) < _SHORTEST_JOINED or key in values.meanings:
             is_joined = False
         else:
             halves = (f"{key[:cut]} {key[cut:]}" for cut in range(2, min(len(key), _LOOK_BACK) - 1))
