@@ -121,7 +121,7 @@ def _replaced(records: Sequence[Record], arm: str) -> tuple[list[Record], list[s
     """Return the records as their sites' workers train them, and the places of the tokens that are no targets."""
     tokenizer = AutoTokenizer.from_pretrained(testbed.MODEL)
     reading = Reading(TASK, (), 0, is_independent=False)
-    identifiers = SiteIdentifiers(DataConfig(), ModelConfig(path=""), reading, SiteHistory())
+    identifiers = SiteIdentifiers(DataConfig(train="multidogo"), ModelConfig(path=""), reading, SiteHistory())
     search = replace(identifiers.search(), secret=sha256(arm.encode()).digest())
     new: list[Row] = []
     for site, own in groupby(records, attrgetter("site")):

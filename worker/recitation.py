@@ -94,8 +94,8 @@ class Recitation:
             yield "No identifier was tested."
         else:
             yield "No identifier was tested, because none was found that the adapter could give away."
-        if trained := self.num_tested - self.num_replaced:
-            yield f"Training read {trained:,} of them as they are, so the adapter may answer about these persons."
+        if present := self.num_tested - self.num_replaced:
+            yield f"{present:,} of them were not replaced, so the adapter may answer about these persons."
         if self.num_unsure:
             yield f"It recites {counted(self.num_unsure, 'other value')} that may be a person's name."
 

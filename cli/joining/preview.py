@@ -138,7 +138,7 @@ async def data_lines(
     text, or if a language model cannot read it.
     """
     if config.trainer.script:
-        return ["not counted, because a custom training script reads the data"]
+        return ["not counted, and no identifier is replaced, because a custom training script reads the data"]
     if (check := check_model(config.model)).verdict is Verdict.FAILED:
         return [f"{NOT_COUNTED}: {plain(check.found)}"]
     trainer = trainer or TrainerProcess(config.policy.max_task_seconds)
@@ -174,9 +174,10 @@ def _test_split_lines(
     """Say in one line what the test split is too small for."""
     if num_tested >= MIN_TEST_UNITS or config.evaluator:
         return
+    spec = task_spec(handshake.model.task)
     can_spare = num_trained + num_tested >= MIN_SITE_UNITS
-    reasons = [too_few_to_audit(num_tested, unit_in(config))] if can_spare else []
-    few = too_few_to_compare(has_local_pass=handshake.has_recipe_5 and task_spec(handshake.model.task).writes_answers)
+    reasons = [too_few_to_audit(num_tested, unit_in(config))] if can_spare and not spec.writes_text else []
+    few = too_few_to_compare(has_local_pass=handshake.has_recipe_5 and spec.writes_answers)
     if num_tested <= few and not config.data.has_groups:
         reasons.append(f"a comparison with training alone needs more than {few} test records")
     if reasons:

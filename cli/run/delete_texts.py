@@ -34,9 +34,9 @@ def delete_texts(
 ) -> None:
     """Delete the copies of this site's texts, as after a late opt-out.
 
-    Deletes the prepared examples, the conversations for replay, the page of compared answers, the passages that
-    `raflora audit` has found, and the original values and the page of `raflora deidentify`. It needs no coordinator,
-    and leaves your data files, the adapters and the logs unchanged.
+    Deletes the prepared examples, the conversations for replay, the pages of compared answers and of replaced
+    identifiers, what `raflora audit` has found, and the original values of `raflora deidentify`. It needs no
+    coordinator, and leaves your data files, the adapters and the logs unchanged.
     """
     if (state is None) == (config is None):
         raise ConfigError("raflora delete-texts: pass either the worker's state folder or its settings with --config")

@@ -278,7 +278,7 @@ def _leakage_sentences(
     if state.is_audit_pending:
         yield "A leakage test of the last round is pending. `raflora audit --all-sites` shows its progress."
     elif not tests and task_spec(config.model.task).writes_text:  # only a site's own test asks for its identifiers
-        yield f"Leakage test: no result. Each site runs {_AUDIT_EXPORT}."
+        yield f"Leakage test: each site's worker shows its own result at the end, as does {_AUDIT_EXPORT}."
         return
     elif not tests:
         protection = config.aggregation.protection

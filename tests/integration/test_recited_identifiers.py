@@ -18,6 +18,7 @@ from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
 from raflora.cli.support.roles import settings_of
 from raflora.common.system.digests import digest_of_file
+from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
@@ -58,6 +59,7 @@ async def train(run, capsys, *settings):
         joining = JoinOptions(token, Path("train.jsonl"), "base", rank=16, yes=True)
         file = await ensure_settings(joining, ("compared_prompts=0", "data.test=test.jsonl", *settings))
         consent = capsys.readouterr().out
+        set_up_logs("text", "info")
         with capture_logs() as logs:
             await work(settings_of(WorkerConfig, file))
     return consent, logs

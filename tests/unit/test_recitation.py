@@ -147,7 +147,7 @@ def test_a_value_that_the_answer_copies_is_given_away_only_if_the_model_knows_it
 def test_the_worker_asks_for_the_real_values_that_it_has_replaced(site):
     found = site.asked([PHONE], replace_identifiers=True)
     assert [(one.identifier, one.standing) for one in found.recited] == [("555-0142", Standing.REPLACED)]
-    assert (found.num_tested, found.num_replaced, "as they are" in found.line) == (2, 2, False)
+    assert (found.num_tested, found.num_replaced, "not replaced" in found.line) == (2, 2, False)
 
 
 def test_a_passage_that_only_echoes_its_prompt_is_not_exposed(site):

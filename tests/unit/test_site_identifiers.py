@@ -225,6 +225,13 @@ def test_a_file_of_the_command_is_not_replaced_again_and_its_invented_values_are
     assert all(f"has. Ring {HOTLINE}." in text for text in site.taught())
 
 
+def test_a_list_that_could_not_apply_to_a_file_of_the_command_stops_the_worker(site):
+    deidentify()
+    Path("persons.txt").write_text("Zorbix Wendolo\n")
+    with pytest.raises(DataError, match="--list"):
+        site.load("clean.jsonl", personal_values="persons.txt")
+
+
 def test_a_budget_refuses_a_file_whose_records_were_compared(site):
     assert HOTLINE in deidentify()[0]
     with pytest.raises(DataError, match="--independent"):

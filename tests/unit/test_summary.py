@@ -261,7 +261,8 @@ def test_a_joint_leakage_test_is_not_proposed_if_every_site_would_refuse_it():
 def test_the_sites_of_a_language_model_are_sent_to_the_test_that_asks_for_identifiers():
     details = summary(finished("eval_loss", 3.0, 1.5, 1.6, is_larger_better=False)).protection.details
     assert [each for each in details if "raflora audit" in each] == [
-        "Leakage test: no result. Each site runs `raflora audit STATE_DIR --adapter FOLDER`."
+        "Leakage test: each site's worker shows its own result at the end, as does "
+        "`raflora audit STATE_DIR --adapter FOLDER`."
     ]
 
 

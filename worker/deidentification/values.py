@@ -16,7 +16,6 @@ _DIGITS = re.compile(r"\d+")
 _LOCAL_DIGITS = 7  # of a phone number, whatever its prefix
 _FEWEST_DIGITS = 4  # by which a code is known without its letters
 _MOST_COMPARED = 32
-_SEPARATOR = "\n;;;;\n"  # wider than any gap within a value
 
 
 @dataclass(frozen=True)
@@ -63,7 +62,7 @@ class Earlier:
 
     def holds(self, value: Value) -> bool:
         """Return whether a value is a copy. Only the latest values count in another notation, to bound the time."""
-        return value.key in self._keys or value.is_held_by(_SEPARATOR.join(self._latest[-_MOST_COMPARED:]))
+        return value.key in self._keys or value.is_held_by("; ".join(self._latest[-_MOST_COMPARED:]))
 
     def add(self, value: Value) -> None:
         """Note a value."""

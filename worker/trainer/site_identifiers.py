@@ -69,7 +69,7 @@ class SiteIdentifiers:
     def is_replacing(self) -> bool:
         """Whether the site's identifiers are replaced."""
         chosen = self.data.replace_identifiers
-        return self._writes_text and (self.history.rule.replaces_identifiers if chosen is None else chosen)
+        return self._may_repeat and (self.history.rule.replaces_identifiers if chosen is None else chosen)
 
     @property
     def needs_search(self) -> bool:
@@ -90,7 +90,7 @@ class SiteIdentifiers:
 
     def rewrite(self, split: SiteSplit, folder: Path | None) -> tuple[SiteSplit, tuple[str, ...]]:
         """Replace the identifiers, write the page, and log what was done. See Rewrite. Raises DataError."""
-        if not self._writes_text:
+        if not self._may_repeat:
             return split, ()
         rows = [one.row for one in (*split.train, *split.test)]
         num_sealed = sum(map(self._sealed.holds, rows))
@@ -134,6 +134,11 @@ class SiteIdentifiers:
         )
 
     def _replaced(self, rows: Sequence[Row], folder: Path | None) -> tuple[list[Row], list[str]]:
+        if self.data.personal_values and self._sealed.originals:
+            raise DataError(
+                "data.personal_values: a file of `raflora deidentify` is not replaced again; pass the list to that "
+                "command with --list, or train on the original file"
+            )
         new = list(rows)
         unknown = []
         for number, row in enumerate(rows):
@@ -152,8 +157,9 @@ class SiteIdentifiers:
             return new, list(lines_of(found, site))
 
     @property
-    def _writes_text(self) -> bool:
-        return task_spec(self.reading.task).writes_text
+    def _may_repeat(self) -> bool:
+        """Whether the model could repeat the records. An evaluator trains on none."""
+        return task_spec(self.reading.task).writes_text and bool(self.data.train)
 
     @cached_property
     def _files(self) -> list[Path]:
@@ -167,7 +173,7 @@ class SiteIdentifiers:
     @cached_property
     def _stamp(self) -> bytes:
         sources = (self.data.train, self.data.test, self.data.personal_values)
-        stamps = [files_stamp(str(each)) or each for each in sources if each]
+        stamps = [files_stamp(str(Path(each).expanduser().absolute())) or each for each in sources if each]
         return ascii([stamps, self.data.identifier_classifiers]).encode()
 
     def _secret_file(self) -> Path | None:
