@@ -159,6 +159,19 @@ def test_a_range_keeps_its_length_and_a_month_moves_too(old, new):
     assert edited(old, by_40_days.edits(old, finding)) == new
 
 
+@pytest.mark.parametrize(
+    ("text", "day"),
+    [
+        ("on June 2 and 3 days later", "June 2"),
+        ("on June 2 of this year", "June 2"),
+        ("on 6/14 pain returned", "6/14"),
+        ("in room 12 June 2, 2022", "June 2, 2022"),
+    ],
+)
+def test_a_date_is_told_from_the_numbers_and_words_beside_it(text, day):
+    assert found_in(f"Mr. Brask: {text}") == ["Brask", day]
+
+
 def test_a_lone_day_moves_with_its_month():
     new = clean("Mr. Brask came on 2 June 2022, left on 5 June, and rang on the 5th.")
     assert re.search(r"left on (\d+) \w+, and rang on the \1[a-z]{2}\.", new)

@@ -8,7 +8,7 @@ from datetime import date, timedelta
 from functools import cached_property
 
 from raflora.worker.deidentification.findings import Edit, folded
-from raflora.worker.deidentification.numbers import has_unit, is_owned
+from raflora.worker.deidentification.numbers import UNIT, has_unit, is_owned
 
 _MONTHS = [
     names.split()
@@ -48,8 +48,9 @@ _FORMS = [
         rf"(?<![0-9]/)(?:(?<![0-9]-){_OTHER_DAY}(?:\.{_TO}|-(?=[0-9]+/)))?(?P<day>[0-3]?[0-9])(?P<mark>[./]) ?"
         rf"(?P<month>[0-3]?[0-9]) ?(?P=mark)(?: (?=[0-9]{{4}}))?(?P<year>(?:19|20)[0-9]{{2}}|[0-9]{{2}}){_END}",
         rf"(?<![0-9][-/])(?P<day>[0-3]?[0-9])(?P<mark>-)(?P<month>[0-3]?[0-9])-(?P<year>(?:19|20)?[0-9]{{2}}){_END}",
-        rf"(?:{_OTHER_DAY}\.?{_TO})?{_DAY}(?:\.? ?|[-/]| of | de ){_MONTH}(?:(?:\.?,? ?'?|[-/]| de ){_YEAR})?",
-        rf"{_MONTH}(?:\.? ?| the |-){_DAY}(?:{_TO}{_OTHER_DAY}(?!\.? ?(?:{_NAMES})\b| ?[ap]\.?m\b))?"
+        rf"(?:{_OTHER_DAY}\.?{_TO})?{_DAY}(?:\.? ?|[-/]| of | de ){_MONTH}"
+        rf"(?:(?:\.?,? ?'?|[-/]| de ){_YEAR}|(?!\.? [0-3]?[0-9][a-z]{{0,2}},? (?:19|20)[0-9]{{2}}))",
+        rf"{_MONTH}(?:\.? ?| the |-){_DAY}(?:{_TO}{_OTHER_DAY}(?!\.? ?(?:{_NAMES})\b|{UNIT.pattern}))?"
         rf"(?:(?:,? '?|[,-]){_YEAR}|{_NO_MORE})",
         rf"(?:{_CENTURY}[年년] ?)?(?P<month>[01]?[0-9])[月월](?: ?(?P<day>[0-3]?[0-9])(?![0-9]))?",
         rf"{_MONTH}(?:\.?,? '?|[-/]| of | de ){_YEAR}",
@@ -162,7 +163,7 @@ def _is_meant(written: re.Match[str]) -> bool:
     if _is_full(written):
         return not text.startswith("=", end)
     is_announced = _BEFORE_A_DATE.search(text, max(0, start - _LONGEST), start) is not None
-    if written[0][-1].isdecimal() and (has_unit(text, end) or _FRACTION_OF.match(text, end)):
+    if written[0][-1].isdecimal() and has_unit(text, end) and not is_announced:
         return False
     if "month" not in parts:
         return (
@@ -172,7 +173,8 @@ def _is_meant(written: re.Match[str]) -> bool:
         if written["mark"] == "." and not text.startswith(".", end):
             return False
         if _FRACTION.fullmatch(written[0]):
-            return is_announced and not _BEFORE_A_FRACTION.search(text, max(0, start - _LONGEST), start)
+            is_share = _BEFORE_A_FRACTION.search(text, max(0, start - _LONGEST), start) or _FRACTION_OF.match(text, end)
+            return is_announced and not is_share and not has_unit(text, end)
         is_padded = written["day"][0] == "0" or (written["mark"] == "/" and written["month"][0] == "0")
         ranges = _RANGE.finditer(text, max(0, start - _LONGEST), end + _LONGEST)
         return is_announced or is_padded or any(each.start() <= start < each.end() for each in ranges)

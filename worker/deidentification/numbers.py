@@ -62,7 +62,7 @@ _DIGITS = re.compile(r"\d+")
 _CODE = re.compile(r"[A-Za-z0-9]{1,129}(?:[-_][A-Z0-9]{1,40}(?![a-z])){0,8}")
 _CODE_START = re.compile(r"(?<![A-Za-z0-9])(?:[A-Z0-9]{1,8}[-_]){0,3}[A-Za-z0-9]{0,40}$")
 _IBAN = re.compile(r"[A-Z]{2}[0-9]{2}(?: [A-Z0-9]{4}){2,7}(?: [0-9]{1,3})?\b")
-_UNIT = re.compile(
+UNIT = re.compile(
     r" ?(?:[%€$£°¥₹]|(?:[mµμnpk]?g|mcg|[mdµμ]l|l|[cmkn]m|m[23²³]?|k|m?i\.?[ue]|u|units?|mmhg|mmol|meq|kcal|calories|"
     r"[kmg]?hz|[kmgt]b|bytes|[kmg]wh?|wh|watts?|mah|rpm|psi|ppm|lit(?:er|re)s?|gallons?|ton(?:ne)?s?|acres|sq|ft|ms|"
     r"euros?|eur|usd|gbp|chf|jpy|inr|cad|aud|yen|rupees|dollars?|pounds?|lbs?|cents?|miles|feet|met(?:er|re)s|yo|y/o|"
@@ -129,7 +129,7 @@ def is_quantity(text: str, start: int, end: int) -> bool:
 
 def has_unit(text: str, end: int) -> bool:
     """Return whether a unit or a currency follows a position."""
-    return _UNIT.match(text, end) is not None
+    return UNIT.match(text, end) is not None
 
 
 def is_owned(text: str, start: int) -> bool:
@@ -206,7 +206,7 @@ def _code_around(text: str, position: int) -> Finding | None:
     cue = _cue_before(text, found.start())
     prefix = _WORD.match(code.lower())
     is_public = cue is _Cue.PUBLIC or (cue is not _Cue.OWNED and prefix and _CUE_OF.get(prefix[0]) is _Cue.PUBLIC)
-    if is_public or ((dose := _DOSE.search(code)) and _UNIT.fullmatch(dose[1])):
+    if is_public or ((dose := _DOSE.search(code)) and UNIT.fullmatch(dose[1])):
         return None
     num_changes = sum(one.isdigit() != other.isdigit() for one, other in pairwise(re.sub("[-_ ]", "", code)))
     is_long = max(map(len, runs)) >= _SHORT or sum(map(len, runs)) >= _LONG
