@@ -1,6 +1,6 @@
 """What `raflora deidentify` finds: `python -m benchmarks.identifiers DATA`.
 
-Each set is divided into its even and its odd records. The patterns and the threshold were chosen on an evenly spaced
+Each set is divided into its even and its odd records. Most patterns and the threshold were chosen on an evenly spaced
 sample of the even ones, and all other arms use as many of the odd ones. An arm is one of
 
   thresholds              the default classifier at several thresholds, on the even records
