@@ -399,7 +399,8 @@ class CoordinatorService:
         """Return the end of an explanation if secure aggregation lacks organizations, or an empty string."""
         state = self.engine.state
         aggregation = self.config.aggregation
-        if not aggregation.masked or state.phase is Phase.FINISHED:
+        is_evaluating = state.open is not None and state.open.kind is Kind.EVALUATE  # an audit outlasts the workers
+        if not aggregation.masked or state.phase is Phase.FINISHED or is_evaluating:
             return ""
         found: set[str] = set()
         for client in state.enrolled_to_train:

@@ -286,17 +286,17 @@ class Agent:
         profile = replace(profile, batched_examples=loaded.batched_examples if config.policy.privacy is None else 0)
         profile = replace(profile, scores_answers=will_score(offer, config.policy, loaded, is_private=is_private))
         data = summary_to_send(offer, config.policy, loaded.summary)
-        summed = None
-        if (sums := is_summing(config, handshake)) and (
-            summed := summary_to_sum(offer, config.policy, loaded.summary, handshake)
-        ):
+        sums = is_summing(config, handshake)
+        summed = summary_to_sum(offer, config.policy, loaded.summary, handshake) if sums else None
+        if summed:
             data = DataSummary(test_digest=summed.test_digest, status=CountsStatus.SUMMED.value)
         data = DataSummary(status=CountsStatus.DIFFERENTIAL_PRIVACY.value) if is_private and data is None else data
         used = await asyncio.to_thread(preprocessing_to_send, config, handshake, loaded.preprocessing, loaded.prompting)
         details = JoinDetails(handshake.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data, used)
         has_retention = await asyncio.to_thread(sends_retention, config, handshake)
         marks = HEAD_STATISTICS.mark * (layer is not None) + offer.marks + SENDS_RETENTION * has_retention
-        joined = await notices.send_join(self._context, details, _join_entry(details, handshake, marks, counts))
+        marks += mark_of(handshake)
+        joined = await notices.send_join(self._context, details, _join_entry(details, marks, counts))
         await self._refuse_unless(lambda: validation.check_join_result(joined))
         await self._refuse_unless(lambda: policy.check_manifest(config.policy, joined.manifest_digest))
         terms = JoinTerms(
@@ -542,16 +542,14 @@ def _profile_of(
     )
 
 
-def _join_entry(
-    details: JoinDetails, handshake: HandshakeResult, offers: str, counts: NoisedCounts | None
-) -> egress.EgressEntry:
+def _join_entry(details: JoinDetails, offers: str, counts: NoisedCounts | None) -> egress.EgressEntry:
     profile = details.profile
     spec = details.spec
     more = f"; evaluates on {profile.num_eval_examples} examples" if profile.num_eval_examples else ""
     more += "; evaluates only" if profile.evaluates_only else ""
     more += f"; takes short rounds, min_examples {profile.min_round_examples}" * bool(profile.min_round_examples)
     more += f"; has the batches of {profile.batched_examples} examples" * bool(profile.batched_examples)
-    more += offers + mark_of(handshake)
+    more += offers
     if details.preprocessing is not None:
         settings = (f"{name} {value!r}" for name, value in vars(details.preprocessing).items() if value)
         more += f"{SENDS_PREPROCESSING} {', '.join(settings)}"
