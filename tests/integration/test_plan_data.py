@@ -27,7 +27,7 @@ def test_a_file_of_chats_gives_the_whole_time(tmp_path, capsys, monkeypatch):
     ]
     found = planned(tmp_path, chats, f"--model {tiny_llama(tmp_path / 'model')} --global-rank 4", capsys)
     time = found["whole_time"]
-    assert [site["lora_rank"] for site in found["sites"]] == [4, 4]
+    assert [site["lora_rank"] for site in found["sites"]] == [4, 4, 4]
     assert 30 <= found["sites"][0]["num_examples"] < 40
     assert time["rounds_seconds"] > found["totals"]["time"]["seconds"] > 0
     assert min(time["joining_seconds"], time["after_rounds_seconds"]) > 0
