@@ -274,6 +274,7 @@ def test_the_other_models_that_write_text_are_asked(task, tmp_path):
         ("Miller", "4821", ["4821"]),
         ("Who is in bed two?", "Vandermoor.", ["Vandermoor"]),
         ("As JSON", '{"first_name": "Zo\\u00eb"}', ["Zoë"]),
+        ("What causes flashes?", "Often a Retinal Detachment.", []),
         ("Who?", "Ask at Alder Clinic about Wilson Disease.", []),
     ],
 )

@@ -89,7 +89,7 @@ class TokenClassifier:
             with torch.inference_mode():
                 shares = model(input_ids=ids, attention_mask=mask).logits.softmax(-1)[..., self._replaced]
         except torch.OutOfMemoryError:
-            raise ConfigError(f"--classifier {self.name}: does not fit on {self._device}; add --device cpu") from None
+            raise ConfigError(f"classifier {self.name}: does not fit on {self._device}; choose the CPU") from None
         if not shares.isfinite().all():
             raise self._unusable("its outputs are not finite")
         return shares.sum(-1).tolist(), shares.argmax(-1).tolist()
@@ -115,7 +115,7 @@ class TokenClassifier:
         return model.to(self._device).eval()
 
     def _unusable(self, why: str) -> ConfigError:
-        return ConfigError(f"--classifier {self.name}: not a usable token classifier: {why}")
+        return ConfigError(f"classifier {self.name}: not a usable token classifier: {why}")
 
 
 def _batches(lengths: Sequence[int]) -> Iterator[list[int]]:

@@ -27,9 +27,11 @@ _MOST_PER_PERSON = 256  # values that are searched for in the person's other rec
 _MOST_CANDIDATES = 20_000  # values that may be the organization's, beginning with those that it says most often
 _SAMPLE = 200  # records by which a value is judged
 _SIGHTING = TypeAdapter[Sighting](Sighting)
+_FINDINGS = TypeAdapter(list[Finding])
 _TABLES = """
     CREATE TABLE persons (person BLOB, value TEXT, kind TEXT, PRIMARY KEY (person, value, kind)) WITHOUT ROWID;
     CREATE INDEX names_first ON persons (person, kind != 'name', value);
+    CREATE TABLE findings (line INTEGER PRIMARY KEY, content BLOB);
     CREATE TABLE said (key TEXT PRIMARY KEY, kind TEXT, records INTEGER) WITHOUT ROWID;
     CREATE TABLE sightings (key TEXT, lot TEXT, content BLOB);
     CREATE INDEX by_key ON sightings (key, lot);
@@ -61,9 +63,11 @@ class Comparison:
         """Create the tables."""
         self._database.executescript(_TABLES)
 
-    def note(self, record: OpenedRecord, findings: Sequence[Finding]) -> None:
+    def note(self, line: int, record: OpenedRecord, findings: list[Finding]) -> None:
         """Remember what the detectors find in a record by itself."""
-        self.has_findings |= bool(findings)
+        if findings:
+            self.has_findings = True
+            self._database.execute("INSERT INTO findings VALUES (?, ?)", (line, _FINDINGS.dump_json(findings)))
         if record.person:
             rows = [(_key(record.person), *value) for value in record.values(findings)]
             self._database.executemany("INSERT OR IGNORE INTO persons VALUES (?, ?, ?)", rows)
@@ -71,7 +75,8 @@ class Comparison:
             return
         if (is_day_first := day_first_in(record.document.content)) is not None:
             self._day_orders[record.row.origin].add(is_day_first)
-        mentions = mentions_in(record, findings)
+        if not (mentions := mentions_in(record, findings)):
+            return
         self._database.executemany(
             "INSERT INTO said VALUES (?, ?, 1) ON CONFLICT (key) DO UPDATE SET records = records + 1",
             [(each.key, each.kind) for each in mentions if not each.is_given],
@@ -86,9 +91,10 @@ class Comparison:
         query = "SELECT key, kind FROM said ORDER BY records DESC, key LIMIT ?"
         return Phrases({key: Kind(kind) for key, kind in self._database.execute(query, (_MOST_CANDIDATES,))})
 
-    def compare(self, record: OpenedRecord, findings: Sequence[Finding]) -> None:
+    def compare(self, line: int, record: OpenedRecord) -> None:
         """Remember how a record mentions the candidates, also where no detector finds them."""
         text = record.document.content
+        findings = self._noted(line)
         others = [Finding(*each) for each in self.candidates.find(Words(text)) if not _is_inside(*each[:2], findings)]
         others += [Finding(*date.span(), Kind.DATE) for date in dates_in(text)]
         mentions = mentions_in(record, findings, others)
@@ -116,12 +122,16 @@ class Comparison:
         return found
 
     def findings(
-        self, record: OpenedRecord, predictions: Sequence[Prediction]
+        self, line: int, record: OpenedRecord, predictions: Sequence[Prediction]
     ) -> tuple[list[Finding], list[tuple[str, Kind]]]:
         """Return a record's identifiers without the organization's values, and those of all of its person's records."""
         text = record.document.content
         own = [(value, kind) for value, kind in self._values_of(record.person) if key_of(value) not in self.shared]
-        names = [(text[start:end], kind) for start, end, kind in self._full_names.find(Words(text))]
+        words = Words(text)
+        names = [(text[start:end], kind) for start, end, kind in self._full_names.find(words)]
+        noted = self._noted(line)
+        if {*own, *names} <= {*record.values(noted)} and not any(self._keeping_shared.kept.find(words)):
+            return noted, record.values(noted)
         found = record.findings(self._keeping_shared, predictions, [*own, *names])
         if namesakes := self._namesakes(record, found):
             kept = {key: True for key in self._keeping_shared.kept.meanings if key not in namesakes}
@@ -142,6 +152,10 @@ class Comparison:
     def close(self) -> None:
         """Delete the tables."""
         self._database.close()
+
+    def _noted(self, line: int) -> list[Finding]:
+        row = self._database.execute("SELECT content FROM findings WHERE line = ?", (line,)).fetchone()
+        return _FINDINGS.validate_json(row[0]) if row else []
 
     def _frequent(self) -> Iterator[tuple[str, int]]:
         query = "SELECT key, COUNT(*) AS records FROM sightings GROUP BY key HAVING records >= ?"

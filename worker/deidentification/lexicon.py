@@ -77,7 +77,7 @@ def check_locale(locale: str) -> None:
     """Raise ConfigError if Faker lacks the locale, or has no names in its language."""
     if locale not in AVAILABLE_LOCALES:
         similar = [each for each in AVAILABLE_LOCALES if each[:2] == locale[:2].lower()] or _NAME_LOCALES
-        raise ConfigError(f"--locale {locale}: expected one of Faker's locales, such as {', '.join(similar)}")
+        raise ConfigError(f"locale {locale}: expected one of Faker's locales, such as {', '.join(similar)}")
     names_of(locale)
 
 
@@ -120,7 +120,7 @@ def _name_lists(locale: str) -> list[list[str]]:
         first = first if len(first) >= _FEWEST else sorted({*female, *male})
         if len(first) >= _FEWEST:
             return [female, male, _single_words(last), first]
-    raise ConfigError(f"--locale {locale}: Faker has no names in this language; choose another, such as en_GB")
+    raise ConfigError(f"locale {locale}: Faker has no names in this language; choose another, such as en_GB")
 
 
 def _single_words(names: Iterable[str]) -> list[str]:

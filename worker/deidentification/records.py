@@ -72,9 +72,13 @@ class OpenedRecord:
     @property
     def has_person_id(self) -> bool:
         """Whether the record's ID is a person's, and not a visit's or a conversation's."""
-        config = self.columns.config
-        is_named = names_persons(config.group_column or "") or config.group_column in self.columns.named
-        return bool(self.written_id and (is_named if config.groups_are_persons is None else config.groups_are_persons))
+        stated = self.columns.config.groups_are_persons
+        return bool(self.written_id and (self._id_names_person if stated is None else stated))
+
+    @property
+    def _id_names_person(self) -> bool:
+        column = self.columns.config.group_column or ""
+        return names_persons(column) or column in self.columns.named
 
     @cached_property
     def turns(self) -> list[Turn]:
@@ -88,9 +92,7 @@ class OpenedRecord:
 
     def findings(self, search: Search, predictions: Sequence[Prediction], known: Sequence[Value] = ()) -> list[Finding]:
         """Return the identifiers in the document. `known` are those of the person's records."""
-        column = self.columns.config.group_column or ""
-        is_personal = names_persons(column) or column in self.columns.named
-        own = [(self.written_id, kind_by_form(self.written_id))] if self.written_id and is_personal else []
+        own = [(self.written_id, kind_by_form(self.written_id))] if self.written_id and self._id_names_person else []
         predictions = [each for each in predictions if not self._is_in_label(each.end - 1)]
         numbers = short_numbers(self.document.content, lexicon_of(search.locale))
         said = [each for each in numbers if self.turn_at(each.start).side is not Side.PERSON]

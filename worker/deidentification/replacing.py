@@ -40,22 +40,20 @@ class Replacer:
         If nothing is found in any record, they are not opened again.
         """
         with closing(Comparison(self.search, self.is_independent)) as comparison:
-            has_findings = bytearray()
-            for record, predictions in self._predicted(rows("searching for identifiers")):
+            for line, (record, predictions) in enumerate(self._predicted(rows("searching for identifiers")), start=1):
                 findings = record.findings(self.search, predictions)
-                comparison.note(record, findings)
-                has_findings.append(bool(findings))
+                comparison.note(line, record, findings)
                 tally.note_searched(record, findings, self.search)
-            if not any(has_findings):
+            if not comparison.has_findings:
                 yield from ((row, None, ReplacedRecord(row.values)) for row in rows("copying"))
                 return
-            if comparison.candidates.meanings:
-                again = self._predicted(rows("comparing the records"))
-                for (record, predictions), is_found in zip(again, has_findings, strict=False):
-                    comparison.compare(record, record.findings(self.search, predictions) if is_found else [])
+            for line, row in enumerate(
+                rows("comparing the records") if comparison.candidates.meanings else (), start=1
+            ):
+                comparison.compare(line, opened(row, self.columns(row)))
             tally.shared = list(comparison.shared.values())
             for line, (record, predictions) in enumerate(self._predicted(rows("replacing identifiers")), start=1):
-                findings, known = comparison.findings(record, predictions)
+                findings, known = comparison.findings(line, record, predictions)
                 order = comparison.is_day_first(record) if findings else None
                 result = replaced(record, findings, known, self.secret, self.search.locale, is_day_first=order)
                 tally.add(line, record, result)

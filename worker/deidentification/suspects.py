@@ -44,6 +44,12 @@ def may_mention_person(text: str, lexicon: Lexicon) -> bool:
     return any(map(lexicon.is_name, names)) or _PRONOUN.search(text) is not None
 
 
+def is_likely_name(name: str, text: str, lexicon: Lexicon) -> bool:
+    """Return whether a possible name has a known part, or its text asks for a person or speaks of one."""
+    is_known = any(lexicon.is_name(folded(word)) for word in WORD.findall(name))
+    return is_known or bool(_ASKS_FOR_A_PERSON.search(text) or _PRONOUN.search(text))
+
+
 def short_numbers(text: str, lexicon: Lexicon) -> Iterator[Finding]:
     """Yield the numbers that the patterns take for quantities: those called somebody's, and lone answers about one."""
     for number in _SHORT_NUMBER.finditer(text):

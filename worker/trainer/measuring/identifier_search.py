@@ -17,6 +17,7 @@ from raflora.worker.deidentification.lexicon import Lexicon, lexicon_of
 from raflora.worker.deidentification.phrases import key_of
 from raflora.worker.deidentification.record_texts import texts_in
 from raflora.worker.deidentification.site_search import Found
+from raflora.worker.deidentification.suspects import is_likely_name
 from raflora.worker.deidentification.targets import Target, targets_in, without_values
 from raflora.worker.deidentification.values import Earlier, Value, occurrences_in, phrases_of
 from raflora.worker.readers.rows import DataError, Row
@@ -82,14 +83,14 @@ def personal_records(identifiers: SiteIdentifiers, split: SiteSplit, more: Detec
     """Search both splits, since another site may have taught a test record's value too. Raises DataError."""
     site = identifiers.search(more)
     sealed = site.sealed
+    lexicon = lexicon_of(site.search.locale)
     rows = [sealed.restored(one.row) for one in (*split.train, *split.test)]
     with site.run(rows) as found:
-        suspects = _suspects_in(rows, found)
+        suspects = _suspects_in(rows, found, lexicon)
     before_training = found.originals if identifiers.is_replacing else {}
     if before_training and more != Detectors():
         with identifiers.search().run(rows) as usual:
             before_training = usual.originals
-    lexicon = lexicon_of(site.search.locale)
     records = []
     standings = {value.key: Standing.UNSURE for own in suspects.values() for value in own}
     for number, row in enumerate(rows):
@@ -131,15 +132,17 @@ def find_cases(personal: Personal, preparation: Preparation, reader: ExampleRead
     return found
 
 
-def _suspects_in(rows: Sequence[Row], found: Found) -> dict[int, list[Value]]:
-    """Return the possible names in the files that no classifier has searched."""
+def _suspects_in(rows: Sequence[Row], found: Found, lexicon: Lexicon) -> dict[int, list[Value]]:
+    """Return the likely names in the files that no classifier has searched."""
     rare = (one for one in found.tally.suspects() if one.num_records <= FEW_PERSONS)
     phrases = phrases_of(Value(one.value, Kind.NAME, is_unsure=True) for one in rare)
-    return {
-        number: [value for text in texts_in(row.values) for _, _, value in occurrences_in(text.value, phrases)]
-        for number, row in enumerate(rows if phrases.meanings else ())
-        if row.origin not in found.classified
-    }
+    suspects = {}
+    for number, row in enumerate(rows if phrases.meanings else ()):
+        if row.origin not in found.classified:
+            text = "\n".join(each.value for each in texts_in(row.values))
+            values = (value for _, _, value in occurrences_in(text, phrases))
+            suspects[number] = [value for value in values if is_likely_name(value.text, text, lexicon)]
+    return suspects
 
 
 def _is_common(value: Value, lexicon: Lexicon) -> bool:
