@@ -102,8 +102,8 @@ def warn_of_repeating(task: str, *, num_sites: int = 1, num_budgets: int = 0) ->
     texts = "the training texts of sites without a privacy budget" if num_budgets else "training texts"
     return (
         f"{adapter} can repeat {texts} to anyone who has it, including the other sites. Secure aggregation does not "
-        f"prevent this. Remove secrets and remaining names first, or, with {MIN_SITE_UNITS}+ records, set a privacy budget "
-        "(policy.privacy.epsilon). "
+        f"prevent this. Remove secrets and remaining names first, or, with {MIN_SITE_UNITS}+ records, set a privacy "
+        "budget (policy.privacy.epsilon). "
         "Everyone who takes part or gets the adapter must be allowed to read the texts."
     )
 
