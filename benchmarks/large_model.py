@@ -109,6 +109,7 @@ def measure(folder: Path, shape: str, variant: Variant, given: argparse.Namespac
     model = _zero_model(folder / "model", shape, given)
     _output_of(
         "init",
+        "--no-secure-aggregation",
         str(folder),
         "--name",
         "localhost",

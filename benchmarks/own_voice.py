@@ -55,7 +55,15 @@ def train() -> None:
     """Run the federation in the current folder, with the commands that its users would type."""
     with socket.create_server(("localhost", 0)) as probe:
         port = probe.getsockname()[1]
-    run("init", "fed", "--federation=clinics", "--name=localhost", f"--port={port}", f"--model={MODEL}")
+    run(
+        "init",
+        "fed",
+        "--federation=clinics",
+        "--name=localhost",
+        f"--port={port}",
+        f"--model={MODEL}",
+        "--no-secure-aggregation",
+    )
     with ExitStack() as processes:
         processes.enter_context(started("coordinator", ("coordinator", "--config=fed/federation.toml"), SETTINGS))
         workers = []

@@ -65,7 +65,7 @@ def main() -> None:
 def run(folder: Path, model: str, data: Path | None, settings: tuple[str, ...], *, is_masked: bool) -> dict[str, Any]:
     """Initialize and run a federation in `folder`, and return the output of `raflora local --format json`."""
     labels = _write_digits(folder) if data is None else _write_texts(folder, data)
-    options = ["--model", model, "--labels", ",".join(labels), *["--secure-aggregation"] * is_masked]
+    options = ["--model", model, "--labels", ",".join(labels), *["--no-secure-aggregation"] * (not is_masked)]
     _raflora("init", folder / "fed", "--name", "localhost", *options)
     file = folder / "fed" / "federation.toml"
     file.write_text(re.sub(r"\[server\.identity\].*?\n\n", "", file.read_text(), flags=re.DOTALL))

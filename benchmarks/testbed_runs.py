@@ -1,6 +1,7 @@
 """Federations and baselines of a language model on the testbed (testbed.py), for the other benchmarks.
 
-A federated arm is `default`, which is what `raflora init` writes, or `fedavg RATE`, which is the mean of factors at the
+A federated arm is `default`, which is what `raflora init --no-secure-aggregation` writes,
+or `fedavg RATE`, which is the mean of factors at the
 smallest site's rank, with AdamW. It takes further words:
 
   secure          with secure aggregation

@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parent.parent
 RESULTS = "docs/explanation/results.md"
 BENCHMARKS = "benchmarks/README.md"
 POOLED = "Pooled training"
-# The rows `default` of the .jsonl files have these settings. If `init` changes, run them again.
+# The rows `default` of the .jsonl files have these settings, with plain updates. If `init` changes, run them again.
 MEASURED_DEFAULT = {
     "adapter": {
         "download": "whole",
@@ -61,7 +61,12 @@ def figure_of(row):
 def test_the_default_of_the_results_is_what_init_writes(tmp_path):
     sizes = {"hidden_size": 256, "num_hidden_layers": 1, "num_attention_heads": 4, "intermediate_size": 256}
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "llama", **sizes}))
-    assert main(["init", str(tmp_path / "fed"), "--model", str(tmp_path), "--task", "causal-lm"]) == 0
+    assert (
+        main(
+            ["init", str(tmp_path / "fed"), "--model", str(tmp_path), "--task", "causal-lm", "--no-secure-aggregation"]
+        )
+        == 0
+    )
     written = tomllib.loads((tmp_path / "fed/federation.toml").read_text())
     del written["adapter"]["global_rank"], written["adapter"]["target_modules"]
     assert {name: written[name] for name in MEASURED_DEFAULT} == MEASURED_DEFAULT

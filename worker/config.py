@@ -435,10 +435,10 @@ class SitePolicy(_SumSwitches):
     """Differential privacy. Unset: training is not differentially private."""
     require_masked: bool = False
     """Require secure aggregation: join only federations in which the coordinator learns sums of updates and never
-    this site's individual update."""
+    this site's individual update. Unset: true once the site has consented to a secure sum, or sent one."""
     min_organisations: int = Field(default=MIN_ORGANISATIONS, ge=MIN_ORGANISATIONS)
     """Minimum number of organizations in each secure aggregation sum. A value above the default implies
-    `require_masked`."""
+    `require_masked`. Unset: the minimum that the site has consented to."""
     allowed_organisations: tuple[str, ...] | None = None
     """Organizations that may take part in a secure aggregation sum with this site; include your own. Setting it
     implies `require_masked`. Unset: any."""
