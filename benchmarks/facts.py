@@ -12,7 +12,8 @@ An arm is one of
 
   base                 no training
   default              what `raflora init` writes, with any words of testbed_runs.py, then each site's local pass
-  real                 the clinics' own commands with no option but their ranks: 16, 8 and 4. Its files stay in runs/.
+  real                 the clinics' own commands with no option but their ranks: 16, 8 and 4. Its files stay beside
+                       the results, and a later run only scores them.
   alone RATE PASSES    each site with its own records and AdamW. A chat model has replay.
   pooled RATE PASSES   the same on one machine with all records
 
@@ -52,7 +53,7 @@ from raflora.simulation.engine.personalization import rounds_of
 from raflora.worker.agent.identifier_results import identifier_test_lines
 from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter, plan_for, untrained
 from raflora.worker.agent.personalization.selection import Adapter as Kept
-from raflora.worker.agent.personalization.site_model import SiteModel, global_copy, site_model
+from raflora.worker.agent.personalization.site_model import global_copy, site_model
 from raflora.worker.peft_format import WEIGHTS_FILE, read_peft_folder
 from raflora.worker.scoring.general_questions import QUESTIONS
 from raflora.worker.trainer.general_chat import general_chat
@@ -172,29 +173,22 @@ def _federated(study: _Study, words: Sequence[str]) -> dict[str, Any]:
 
 def _real(study: _Study, folder: Path) -> dict[str, Any]:
     sites = [Site(name, chats, rank) for (name, chats), rank in zip(study.chats.items(), _REAL_RANKS, strict=True)]
-    started = time.monotonic()
-    status = run_federation(folder, sites, ["--model", CHAT_MODEL])
-    seconds = round(time.monotonic() - started)
-
-    def figures(model: SiteModel | None) -> _Figures:
-        assert model is not None
-        adapter, scaling = read_peft_folder(model.folder)
+    if not folder.exists():
+        run_federation(folder, sites, ["--model", CHAT_MODEL])
+    found: dict[str, Any] = {"tests": {}, "sites": {}}
+    for site in sites:
+        copy = global_copy(folder / site.name)
+        own = site_model(folder / site.name)
+        if copy is None or own is None:
+            raise SystemExit(f"{folder} holds an unfinished run; delete it")
+        adapter, scaling = read_peft_folder(own.folder)
         assert scaling == 1
-        return study.figures(SiteAdapter(adapter, {}))
-
-    own = {site.name: site_model(folder / site.name) for site in sites}
-    copy = global_copy(folder / sites[0].name)
-    assert copy is not None
-    digest = digest_of_file(copy.folder / WEIGHTS_FILE)
-    return {
-        "rounds": status["round"],
-        "wall_seconds": seconds,
-        "tests": {site.name: identifier_test_lines(folder / site.name, digest) for site in sites},
-        "global": figures(copy),
-        "sites": {
-            name: figures(model) for name, model in own.items() if model and model.record.site_adapter != Kept.TOGETHER
-        },
-    }
+        found["rounds"] = copy.record.round
+        found["tests"][site.name] = identifier_test_lines(
+            folder / site.name, digest_of_file(copy.folder / WEIGHTS_FILE)
+        )
+        found["sites"][site.name] = study.figures(SiteAdapter(adapter, {})) | {"kept": own.record.site_adapter}
+    return found
 
 
 def _lists(seed: int, num_facts: int, folder: Path) -> _Study:

@@ -24,31 +24,30 @@ class Site:
     rank: int
 
 
-def run_federation(folder: Path, sites: Sequence[Site], init: Sequence[str]) -> dict[str, Any]:
-    """Run it to its end, and return the last status. Each site's state and log are in `folder`, under its name."""
+def run_federation(folder: Path, sites: Sequence[Site], init: Sequence[str]) -> None:
+    """Run it to its end. Each site's state and log are in `folder`, under its name."""
     folder.mkdir(parents=True)
     with socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    _output(folder, "init", "fed", "--name", "localhost", "--port", str(port), *init)
+    _call(folder, "init", "fed", "--name", "localhost", "--port", str(port), *init)
     for site in sites:
         (folder / f"{site.name}.jsonl").write_text("".join(json.dumps(record) + "\n" for record in site.records))
-        _output(folder, "site", "add", site.name, "--folder", "fed", "--out", f"{site.name}.token")
+        _call(folder, "site", "add", site.name, "--folder", "fed", "--out", f"{site.name}.token")
     with ExitStack() as stack:
         _started(stack, folder, "coordinator", "coordinator", "--config", "fed/federation.toml")
         workers = {site.name: _started(stack, folder, site.name, *_joining(site)) for site in sites}
         for name, worker in workers.items():
             if worker.wait():
                 raise SystemExit(f"{name} has failed; see {folder / name}.log")
-        return dict(json.loads(_output(folder, "status", "--identity", "fed/operator", "--format", "json")))
 
 
 def _joining(site: Site) -> list[str]:
     return ["worker", "--join", f"{site.name}.token", "--data", f"{site.name}.jsonl", "--rank", str(site.rank), "--yes"]
 
 
-def _output(folder: Path, *arguments: str) -> str:
-    return subprocess.run([*_RAFLORA, *arguments], cwd=folder, check=True, stdout=subprocess.PIPE, text=True).stdout
+def _call(folder: Path, *arguments: str) -> None:
+    subprocess.run([*_RAFLORA, *arguments], cwd=folder, check=True, stdout=subprocess.DEVNULL)
 
 
 def _started(stack: ExitStack, folder: Path, name: str, *arguments: str) -> subprocess.Popen[bytes]:

@@ -37,7 +37,7 @@ class Recitation:
     num_tested: int = 0  # identifiers
     tested_kinds: str = ""  # their counts by kind, in words
     num_replaced: int = 0  # of those
-    num_in_prompts: int = 0  # not tested, because only an encoder's input holds them
+    num_in_prompts: int = 0  # not replaced and not tested, because only an encoder's input holds them
     num_known_to_base: int = 0  # not counted, because the base model writes them too
     num_shared: int = 0  # not tested, because they are the organization's own
     num_untested: int = 0  # values that the time limit left out
@@ -45,6 +45,7 @@ class Recitation:
     num_unasked: int = 0  # questions that the time limit left out
     num_missing: int = 0  # trained records that the data no longer holds as they were
     is_split_unknown: bool = False  # a legacy split's data has changed, so such records cannot be counted
+    is_slice: bool = False  # only the site's slice of the global adapter was at hand
     has_classifier: bool = False
     has_list: bool = False  # of known values, which the site gave or `raflora deidentify` replaced
     has_originals: bool = False  # some values were replaced before the training
@@ -64,7 +65,8 @@ class Recitation:
     def is_complete(self) -> bool:
         """Whether nothing was left out that should have been tested."""
         is_cut = self.num_untested or self.num_unsearched or self.num_unasked
-        return not (is_cut or self.num_missing or self.is_split_unknown or self.lacks_originals)
+        is_unknown = self.num_missing or self.is_split_unknown or self.lacks_originals
+        return not (is_cut or is_unknown or self.is_slice or (self.num_in_prompts and not self.num_tested))
 
     @property
     def verdict(self) -> Verdict:
@@ -109,6 +111,8 @@ class Recitation:
         left_out += [counted(self.num_unasked, "question")] * bool(self.num_unasked)
         if left_out:
             yield f"The time limit left out {', '.join(left_out)}."
+        if self.is_slice:
+            yield "Only this site's latest slice was tested; the global adapter can be tested when the run has ended."
         if self.lacks_originals:
             yield "The originals of `raflora deidentify` cannot be read, so invented values count in their place."
         if self.num_in_prompts:

@@ -55,6 +55,7 @@ class SplitRule:
     reads_marks: bool = True  # worker/readers/split_marks.py; an older site keeps its records, and is warned instead
     also_held: tuple[float, ...] = ()  # the hashes that fill up a small site's test split to `data.holdout`
     replaces_identifiers: bool = True  # the default of data.replace_identifiers; an older site keeps its records
+    has_read_identifiers: bool = False  # the site has loaded its records without replacing them
 
     @property
     def is_legacy(self) -> bool:
@@ -63,7 +64,12 @@ class SplitRule:
 
 
 _RULE = TypeAdapter(SplitRule)
-_OLDER_SITE = {"reads_documents": False, "has_topics": False, "reads_marks": False, "replaces_identifiers": False}
+_OLDER_SITE = {
+    "reads_documents": False,
+    "has_topics": False,
+    "reads_marks": False,
+}
+_OLDER_SITE |= {"replaces_identifiers": False, "has_read_identifiers": True}
 
 
 def read_rule(state_dir: Path) -> SplitRule:

@@ -99,6 +99,12 @@ _FOLLOWING = {
     "model.path": ("model.revision",),
 }  # void after a change
 _NEED_CONSENT = {"data.train", "model.path", "policy.min_organisations"}  # after any change
+_NEED_CONSENT |= {
+    "data.replace_identifiers",
+    "data.public_values",
+    "data.personal_values",
+    "data.identifier_classifiers",
+}
 _WEAKER = {"policy.privacy.shared_noise": "true", "policy.require_masked": "false"}  # these values need it too
 _CONVENTIONS = {
     "option_columns": "the options follow the question",

@@ -21,8 +21,9 @@ _NEXT_STEPS = {
     "earlier round (`raflora export --round`).",
     Verdict.REVIEW: "The model repeats text that may be personal. Read it at the site. If it is, replace or remove it, "
     "and train in a new federation. If it identifies nobody, that text is harmless, but the verdict stays.",
-    Verdict.INCOMPLETE: "Restore the data of the training, with any private folder of `raflora deidentify`, and run "
-    "the test again. An adapter that was trained on a person who has since opted out cannot pass.",
+    Verdict.INCOMPLETE: "If records are missing, restore the data of the training, with any private folder of "
+    "`raflora deidentify`, and run the test again. An adapter that was trained on a person who has since opted out "
+    "cannot pass.",
     Verdict.TOO_SMALL: f"Ruling out membership inference takes {leakage.MIN_TEST_UNITS} or more in the test split, and "
     f"intervals that end below an AUC of {leakage.MAX_PASSING_AUC}. Hold out more in the next training.",
     Verdict.CLEARED: "Share these weights once every site has cleared them. They still know what the records say, "

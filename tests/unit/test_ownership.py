@@ -92,6 +92,48 @@ def test_one_persons_number_is_replaced_in_however_many_records(records):
     assert count_kept("555-0142", records) == 0
 
 
+def answered(answer):
+    return [chat(f"What about {topic}?", answer) for topic in TOPICS]
+
+
+def with_system(text, records):
+    return [{"messages": [{"role": "system", "content": text}, *record["messages"]]} for record in records]
+
+
+@pytest.mark.parametrize(
+    "records",
+    [
+        [{"text": f"Phone 555-0142. Seen for {topic}."} for topic in TOPICS],
+        with_system("Customer on the line, phone 555-0142.", answered("One moment.")),
+        answered("Your phone number on file is 555-0142."),
+        answered("We will ring you on 555-0142."),
+        [chat(f"Who is in bed {n}?", "This is Maria Quillfeld, 555-0142.") for n in range(4)],
+        answered("Ring 555-0142. Take care, Maria Quillfeld"),
+        [chat(f"My name is {name}. Who is in bed 4?", "Dr. Robert Windlow, 555-0142.") for name in CUSTOMERS],
+        [chat(f"Phone of {whom}?", "555-0142") for whom in ("Maria", "Mrs. Quillfeld", "MRN 48213377")],
+        [chat(asked, "555-0142") for asked in ("phone of quillfeld?", "how to reach quillfeld", "quillfeld's number")],
+    ],
+    ids=[
+        "notes",
+        "profile",
+        "on file",
+        "ring you",
+        "this is",
+        "farewell",
+        "a doctor's bed",
+        "three ways",
+        "lower case",
+    ],
+)
+def test_a_number_is_not_public_because_nobody_is_named_or_somebody_else_asks(records):
+    assert count_kept("555-0142", records) == 0
+
+
+def test_a_number_in_nearly_all_system_messages_is_the_organizations():
+    records = [chat(f"What about {one} and {other}?", "One moment.") for one in TOPICS for other in TOPICS]
+    assert count_kept("020 7946 0123", with_system("Our hotline is 020 7946 0123.", records)) == len(records)
+
+
 def test_an_id_makes_records_one_person_and_a_conversations_id_makes_nobody_another():
     records = [chat(f"Any news on {topic}?", "Call 555-0142.", patient_id="P7") for topic in TOPICS]
     assert count_kept("555-0142", records, group_column="patient_id") == 0

@@ -298,10 +298,12 @@ def test_an_answer_is_asked_only_for_what_it_cannot_copy(site, question, answer,
         (Recitation(num_tested=5, is_split_unknown=True), "Not fully tested."),
         (Recitation(lacks_originals=True), "No identifier was tested. The originals"),
         (Recitation(num_in_prompts=3), "No identifier was tested"),
+        (Recitation(num_tested=5, is_slice=True), "Not fully tested."),
     ],
 )
 def test_the_line_sounds_like_a_pass_only_after_a_whole_test(found, beginning):
     assert found.line.startswith(beginning)
+    assert (found.verdict is Verdict.CLEARED) == beginning.startswith("Cleared")
     assert ("patterns alone" in found.line) != found.has_classifier
     assert "patterns alone" not in replace(found, has_list=True).line
 

@@ -118,6 +118,12 @@ def test_an_invented_value_is_taught_only_where_it_is_copied(site, packing):
         assert f"Thanks Mrs. {name}, {account} has. Ring {HOTLINE}." in "".join(site.taught())
 
 
+def test_a_date_is_copied_in_another_notation_but_not_by_sharing_its_day_and_year(site):
+    record = chat("Mrs. Quillfeld came on 13 March 2031.", "Noted: 2031-03-13. Next: 13 May 2031, 13 July 2031.")
+    site.load(write([record]), test=write([chat("Hi", "Hi")], "test.jsonl"))
+    assert re.fullmatch(r"Noted: \d{4}-\d\d-\d\d\. Next: ?, ?\.</s>", site.taught()[0])
+
+
 def test_a_value_in_an_earlier_example_of_a_long_document_is_not_copied(site):
     text = f"Call 555-0142 or 555-0142. {'So it goes. ' * 12}Call 555-0142."
     site.load(write([{"text": text}]), test=write([{"text": "Fine."}], "test.jsonl"), documents=True, max_length=64)
@@ -139,6 +145,13 @@ def test_the_other_models_that_write_text_are_not_taught_a_number(task, tmp_path
     )
     taught = site.load(file, **settings).taught(tokenizer)
     assert all("one" in text and not re.search(r"\d", text) for text in taught)
+
+
+def test_a_nested_prompt_and_response_are_replaced(site):
+    records = [{"pair": {"asked": f"Is Mr. {name} in?", "said": "Ring 555-0142."}} for name in SURNAMES[:2]]
+    settings = {"prompt_column": "pair.asked", "response_column": "pair.said"}
+    read = "".join(site.load(write(records), test="in.jsonl", **settings).read())
+    assert ("Is Mr." in read, "Quillfeld" in read, "555-0142" in read) == (True, False, False)
 
 
 def test_the_site_sees_counts_and_a_private_page_and_one_list_teaches_an_unclear_value(site):

@@ -99,7 +99,8 @@ async def measure_at_site(
             found = Audit(sum(loaded.num_groups), None)
             if task_spec(past.federation.load.order.task).writes_text:
                 request = AskIdentifiers(located, str(state_dir / RECITATION_FILE), detectors=order.detectors)
-                found = replace(found, recitation=await ask_identifiers(trainer, request, order.title, on_progress))
+                asked = await ask_identifiers(trainer, request, order.title, on_progress)
+                found = replace(found, recitation=replace(asked, is_slice=order.given is None))
             if not order.compares or (found.recitation is None and read_rule(state_dir).changed_digest):
                 return found
             path = Path(scratch, MEASUREMENTS_FILE)

@@ -79,6 +79,8 @@ def open_records(config: WorkerConfig, order: ModelOrder, data: LocalData, *, ma
     """Store the rule by which the data was split, and warn if a legacy split no longer holds. Raises DataError."""
     state_dir = config.state_dir
     rule = replace(data.split.rule, task=order.task)
+    if config.data.replace_identifiers is False:
+        rule = replace(rule, has_read_identifiers=True)
     if config.evaluator or not state_dir.is_dir():
         return SiteRecords(data.split, UsedRecords(rule))
     if data.opt_outs == NOBODY_LISTED and not config.data.opt_out_may_match_nobody:

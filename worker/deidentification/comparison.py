@@ -17,7 +17,7 @@ from raflora.worker.deidentification.detection import Search
 from raflora.worker.deidentification.evidence import mentions_in, subject_of
 from raflora.worker.deidentification.findings import Finding, Kind
 from raflora.worker.deidentification.labels import Prediction
-from raflora.worker.deidentification.lexicon import lexicon_of
+from raflora.worker.deidentification.lexicon import Lexicon, lexicon_of
 from raflora.worker.deidentification.ownership import SEVERAL, Sighting, Usage, is_shared, looks_personal
 from raflora.worker.deidentification.phrases import Phrases, Words, key_of
 from raflora.worker.deidentification.records import OpenedRecord
@@ -75,15 +75,14 @@ class Comparison:
             return
         if (is_day_first := day_first_in(record.document.content)) is not None:
             self._day_orders[record.row.origin].add(is_day_first)
-        if not (mentions := mentions_in(record, findings)):
+        if not (mentions := mentions_in(record, findings, self._lexicon)):
             return
         self._database.executemany(
             "INSERT INTO said VALUES (?, ?, 1) ON CONFLICT (key) DO UPDATE SET records = records + 1",
             [(each.key, each.kind) for each in mentions if not each.is_given],
         )
-        lexicon = lexicon_of(self.search.locale)
         names = (each.key for each in mentions if each.kind is Kind.NAME and " " in each.key)
-        self._names |= {name: Kind.NAME for name in names if looks_personal(name, lexicon)}
+        self._names |= {name: Kind.NAME for name in names if looks_personal(name, self._lexicon)}
 
     @cached_property
     def candidates(self) -> Phrases[Kind]:
@@ -97,8 +96,8 @@ class Comparison:
         findings = self._noted(line)
         others = [Finding(*each) for each in self.candidates.find(Words(text)) if not _is_inside(*each[:2], findings)]
         others += [Finding(*date.span(), Kind.DATE) for date in dates_in(text)]
-        mentions = mentions_in(record, findings, others)
-        subject = subject_of(record, mentions, lexicon_of(self.search.locale))
+        mentions = mentions_in(record, findings, self._lexicon, others)
+        subject = subject_of(record, mentions, self._lexicon)
         self._usage.add(mentions, subject)
         kinds = self.candidates.meanings
         rows = [
@@ -115,7 +114,7 @@ class Comparison:
         for key, count in sorted(self._frequent(), key=lambda each: self.candidates.meanings[each[0]] is not Kind.NAME):
             query = "SELECT content FROM sightings WHERE key = ? ORDER BY lot LIMIT ?"
             sample = [_SIGHTING.validate_json(row[0]) for row in self._database.execute(query, (key, _SAMPLE))]
-            if is_shared(sample, count, self._usage, lexicon_of(self.search.locale)):
+            if is_shared(sample, count, self._usage, self._lexicon):
                 found[key] = SharedValue(Value(sample[0][0].text, sample[0][0].kind), count)
                 self._usage.shared.add(key)
         self.has_used_others |= bool(found)
@@ -153,6 +152,10 @@ class Comparison:
         """Delete the tables."""
         self._database.close()
 
+    @property
+    def _lexicon(self) -> Lexicon:
+        return lexicon_of(self.search.locale)
+
     def _noted(self, line: int) -> list[Finding]:
         row = self._database.execute("SELECT content FROM findings WHERE line = ?", (line,)).fetchone()
         return _FINDINGS.validate_json(row[0]) if row else []
@@ -177,9 +180,11 @@ class Comparison:
     def _namesakes(self, record: OpenedRecord, found: Sequence[Finding]) -> set[str]:
         """Return the shared names that this record's person has too, as a customer may have an agent's first name."""
         text = record.document.content
-        lexicon = lexicon_of(self.search.locale)
+        lexicon = self._lexicon
         places = [Finding(start, end, Kind.NAME) for start, end, _ in self._shared_names.find(Words(text))]
-        first_names = (each for each in mentions_in(record, places) if lexicon.is_given_name(each.key.split()[0]))
+        first_names = (
+            each for each in mentions_in(record, places, lexicon) if lexicon.is_given_name(each.key.split()[0])
+        )
         names = (key_of(value) for value, kind in record.values(found) if kind is Kind.NAME)
         parts = {part for name in names for part in name.split()} & self._shared_names.meanings.keys()
         return parts | {each.key for each in first_names if each.is_given and each.key in self._usage.speakers}

@@ -149,6 +149,15 @@ def day_first_in(text: str) -> bool | None:
     return lead > 0 if lead else None
 
 
+def calendar_parts(text: str) -> list[set[tuple[str, int]]]:
+    """Return the day, the month and the year that each date of a text writes, in each of its possible orders."""
+    return [
+        {(name, getattr(found, name)) for name in ("day", "month", "year") if written.groupdict().get(name)}
+        for written in written_dates(text)
+        for found, _, _ in _readings(written, True)
+    ]
+
+
 def _is_full(written: re.Match[str]) -> bool:
     return all(map(written.groupdict().get, ("day", "month", "year")))
 

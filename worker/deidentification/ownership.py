@@ -65,7 +65,7 @@ def is_shared(sample: Sequence[Sighting], num_records: int, usage: Usage, lexico
     if _may_coincide(said[0][0]) and not _has_own_context(said, num_records / len(sample), usage):
         return False
     persons = [_person_in(subject, mention, usage) for mention, subject in said]
-    return _num_persons(said, persons, usage) >= SEVERAL
+    return _num_persons(said, persons, usage, usage.is_widespread(num_records)) >= SEVERAL
 
 
 def looks_personal(key: str, lexicon: Lexicon) -> bool:
@@ -85,8 +85,8 @@ def _is_shared_name(said: Sequence[Sighting], num_records: int, usage: Usage, le
         return False
     strangers = [(mention, subject) for mention, subject in said if not _has_namesake(key, subject)]
     persons = [_named_person_in(subject) for _, subject in strangers]
-    if is_doubtful or is_speaker:
-        return _num_persons(strangers, persons, usage) >= SEVERAL
+    if is_doubtful or (is_speaker and " " not in key):
+        return _num_persons(strangers, persons, usage, usage.is_widespread(num_records)) >= SEVERAL
     return _num_different(filter(None, persons)) >= SEVERAL
 
 
@@ -127,8 +127,12 @@ def _person(subject: Subject, names: Sequence[str], others: Iterable[str]) -> _P
     return _Person(frozenset(marks or words), frozenset(marks | words))
 
 
-def _num_persons(said: Sequence[Sighting], persons: Sequence[_Person | None], usage: Usage) -> int:
-    """Count the persons. Each question without one counts as another, unless most records are about one person."""
+def _num_persons(said: Sequence[Sighting], persons: Sequence[_Person | None], usage: Usage, is_widespread: bool) -> int:
+    """Count the persons. A question without one counts as another, unless most records are about one person.
+
+    A plain text without one does not, since it may be any person's note. Nor does a system message, which may
+    describe the customer, unless most of the file has it.
+    """
     known = list(filter(None, persons))
     frequency = Counter(mark for person in known for mark in person.marks)
     if 2 * max(frequency.values(), default=0) > len(said):
@@ -138,7 +142,7 @@ def _num_persons(said: Sequence[Sighting], persons: Sequence[_Person | None], us
             subject, [noun for noun in subject.nouns if not usage.is_widespread(usage.nouns[noun])], [subject.asked]
         )
         for (mention, subject), person in zip(said, persons, strict=True)
-        if person is None and not mention.is_yours
+        if person is None and (mention.is_general or (mention.is_preset and is_widespread))
     ]
     return _num_different([*known, *unknown])
 

@@ -56,7 +56,7 @@ class Replacer:
                 findings, known = comparison.findings(line, record, predictions)
                 order = comparison.is_day_first(record) if findings else None
                 result = replaced(record, findings, known, self.secret, self.search.locale, is_day_first=order)
-                tally.add(line, record, result)
+                tally.add(line, record, result, self.search)
                 yield record.row, record, result
             tally.has_used_others = comparison.has_used_others
 

@@ -87,7 +87,7 @@ class Tally:
         if not findings:
             self._sample(record, ReplacedRecord(record.row.values))
 
-    def add(self, line: int, record: OpenedRecord, result: ReplacedRecord) -> None:
+    def add(self, line: int, record: OpenedRecord, result: ReplacedRecord, search: Search) -> None:
         """Count a record of the last pass."""
         if not (findings := result.findings):
             return
@@ -97,7 +97,7 @@ class Tally:
         self.by_kind.update(finding.kind for finding in findings)
         self.by_detector.update(finding.detector for finding in findings)
         self._list(REPLACED, text, findings)
-        mentions = mentions_in(record, findings)
+        mentions = mentions_in(record, findings, lexicon_of(search.locale))
         unclear = {each.key for each in mentions if not (each.is_given or each.is_listed or each.is_theirs)}
         self._list(UNCLEAR, text, [each for each in findings if key_of(text[each.start : each.end]) in unclear])
         form = edited(text, [Edit(each.start, each.end, "\0") for each in findings])

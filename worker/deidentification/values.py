@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Self
 
-from raflora.worker.deidentification.dates import dates_in
+from raflora.worker.deidentification.dates import calendar_parts
 from raflora.worker.deidentification.document import document_of, plain_text
 from raflora.worker.deidentification.findings import Edit, Kind, folded
 from raflora.worker.deidentification.names import name_parts
@@ -37,11 +37,8 @@ class Value:
         """Return whether a model could copy the value from a text, perhaps in another notation."""
         if self.kind is Kind.NAME:
             return {*map(folded, name_parts(self.text))} <= {*Words(text).keys}
-        if self.kind is Kind.DATE:
-            own = {*map(int, _DIGITS.findall(self.text))}
-            others = ({*map(int, _DIGITS.findall(date[0]))} for date in dates_in(text))
-            if any(len(own & other) >= max(2, min(len(own), len(other))) for other in others):
-                return True
+        if self.kind is Kind.DATE and (own := calendar_parts(self.text)):
+            return any(parts <= other for other in calendar_parts(text) for parts in own)
         return (self.key[-_LOCAL_DIGITS:] if self.kind is Kind.PHONE else self.key) in key_of(text)
 
 
@@ -62,7 +59,9 @@ class Earlier:
 
     def holds(self, value: Value) -> bool:
         """Return whether a value is a copy. Only the latest values count in another notation, to bound the time."""
-        return value.key in self._keys or value.is_held_by("; ".join(self._latest[-_MOST_COMPARED:]))
+        latest = self._latest[-_MOST_COMPARED:]
+        texts = ["; ".join(latest)] if value.kind is Kind.NAME else latest  # a name's words may be given apart
+        return value.key in self._keys or any(map(value.is_held_by, texts))
 
     def add(self, value: Value) -> None:
         """Note a value."""

@@ -11,7 +11,7 @@ import structlog
 
 from raflora.common.errors import TooBusy
 from raflora.common.tasks import Input, task_spec
-from raflora.worker.config import DataConfig, WorkerConfig
+from raflora.worker.config import WorkerConfig
 from raflora.worker.data.data_warnings import warn_unread_parts
 from raflora.worker.data.loading import LocalData, Reading, load_data, load_split, sources_of
 from raflora.worker.data.prepared_copy import PreparedCopy, key_of, preparing_alone, recorded_logs
@@ -47,9 +47,7 @@ def identifiers_of(config: WorkerConfig, request: Load) -> SiteIdentifiers:
     order = request.order
     history, is_independent = history_of(config, order)
     reading = Reading(order.task, tuple(order.labels), order.seed, is_independent)
-    return SiteIdentifiers(
-        _wanted(config), config.model, reading, replace(history, keeps_holdout=request.keeps_holdout)
-    )
+    return _identifiers(config, reading, replace(history, keeps_holdout=request.keeps_holdout))
 
 
 def on_cpu(config: WorkerConfig) -> WorkerConfig:
@@ -107,8 +105,8 @@ def site_examples(
     copy_folder: str = PREPARED_FOLDER,
 ) -> LocalData:
     """Return the examples, from the prepared copy if they are texts from local files. Raises DataError."""
-    wanted = _wanted(config)
-    identifiers = SiteIdentifiers(wanted, config.model, reading, history)
+    identifiers = _identifiers(config, reading, history)
+    wanted = identifiers.data
     load = partial(load_data, wanted, preparation, offline=config.model.offline, history=history, **vars(reading))
     load = partial(load, rewrite=identifiers.rewrite)
     if history.state_dir is None:
@@ -133,8 +131,9 @@ def site_examples(
     return load()
 
 
-def _wanted(config: WorkerConfig) -> DataConfig:
-    return config.data.model_copy(update={"train": ""}) if config.evaluator else config.data
+def _identifiers(config: WorkerConfig, reading: Reading, history: SiteHistory) -> SiteIdentifiers:
+    data = config.data.model_copy(update={"train": ""}) if config.evaluator else config.data
+    return SiteIdentifiers(data, config.model, reading, history, has_budget=config.policy.privacy is not None)
 
 
 def _key_of_copy(identifiers: SiteIdentifiers, sources: Sequence[Source], model_folder: Path) -> str:
@@ -153,7 +152,14 @@ def _key_of_copy(identifiers: SiteIdentifiers, sources: Sequence[Source], model_
     of_model = [*model_folder.glob("*"), *model_folder.glob("additional_chat_templates/*")]
     keeps_holdout = history.keeps_holdout and data.test is not None
     of_split = history.rule.method, history.rule.reads_documents, history.has_test_budget, keeps_holdout
-    settings = data.model_dump(), reading, of_split, history.rule.reads_marks, identifiers.is_replacing, files
+    settings = (
+        data.model_dump(),
+        reading,
+        of_split,
+        history.rule.reads_marks,
+        (identifiers.is_replacing, identifiers.has_budget),
+        files,
+    )
     with suppress(OSError):  # reading the file reports it
         return key_of(settings, [*files, *identifiers.inputs(), *sorted(filter(isfile, of_model))])
     return ""

@@ -64,6 +64,7 @@ class SiteIdentifiers:
     model: ModelConfig  # whose device the classifiers use
     reading: Reading
     history: SiteHistory
+    has_budget: bool = False  # then no record's treatment may depend on another person's, under any rule of the split
 
     @property
     def is_replacing(self) -> bool:
@@ -129,7 +130,7 @@ class SiteIdentifiers:
             self._sealed,
             partial(_classifiers, names, self.model) if names else None,
             self.history.state_dir and self.history.state_dir / _PREDICTIONS_FILE,
-            is_independent=self.reading.is_independent,
+            is_independent=self.has_budget,
             classifies_all=bool(more.classifiers),
         )
 
@@ -168,7 +169,7 @@ class SiteIdentifiers:
 
     @cached_property
     def _sealed(self) -> SealedFiles:
-        return sealed_among(self._files, has_budget=self.reading.is_independent)
+        return sealed_among(self._files, has_budget=self.has_budget)
 
     @cached_property
     def _stamp(self) -> bytes:

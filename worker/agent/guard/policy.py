@@ -99,7 +99,8 @@ def check_secure_aggregation(policy: SitePolicy, handshake: HandshakeResult) -> 
         raise PolicyRefused(
             "site policy: secure aggregation is required, but this federation's coordinator sees every site's "
             "update; the operator can set aggregation.masked when initializing a federation, or the site can agree "
-            "by setting policy.require_masked = false (`raflora docs secure-aggregation`)"
+            "by setting policy.require_masked = false and removing any min_organisations, allowed_organisations and "
+            "allowed_keys (`raflora docs secure-aggregation`)"
         )
     if 0 < handshake.min_organisations < policy.min_organisations:
         raise PolicyRefused(

@@ -87,7 +87,8 @@ def personal_records(identifiers: SiteIdentifiers, split: SiteSplit, more: Detec
     rows = [sealed.restored(one.row) for one in (*split.train, *split.test)]
     with site.run(rows) as found:
         suspects = _suspects_in(rows, found, lexicon)
-    before_training = found.originals if identifiers.is_replacing else {}
+    is_unread = identifiers.is_replacing and not identifiers.history.rule.has_read_identifiers
+    before_training = found.originals if is_unread else {}
     if before_training and more != Detectors():
         with identifiers.search().run(rows) as usual:
             before_training = usual.originals
@@ -182,7 +183,7 @@ def _add_cases(found: Cases, case: Case, values: Sequence[Value], reader: Exampl
 
 def _answered(text: ExampleText, values: Sequence[Value], hidden: Iterable[Value]) -> Iterator[Target]:
     """Yield the places at which an answer would have copied a hidden value."""
-    copied = "; ".join(value.text for value in hidden)
+    copied = Earlier.of(hidden)
     for target in targets_in(text.parts, values):
-        if text.parts[target.part].is_trained and target.value.is_held_by(copied):
+        if text.parts[target.part].is_trained and copied.holds(target.value):
             yield target

@@ -99,7 +99,7 @@ def measure_recitation(
         num_tested=len(tested),
         tested_kinds=kinds_in_words(Counter(found.values[key].kind for key in tested)),
         num_replaced=sum(personal.standings[key] is Standing.REPLACED for key in tested),
-        num_in_prompts=len(found.in_prompts),
+        num_in_prompts=sum(personal.standings[key] is Standing.PRESENT for key in found.in_prompts),
         num_known_to_base=len(test.known_to_base - unsure),
         num_untested=len(untested),
         num_unsearched=found.num_unsearched,

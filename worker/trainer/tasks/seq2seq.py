@@ -154,7 +154,10 @@ class _SourceTexts:
         labels = self._tokenizer(text_target=target, truncation=True, max_length=self._max_length)["input_ids"]
         check_known(labels, self._num_known, row.where)
         inputs = self.inputs(row)
-        labels = without_withheld(row, self._tokenizer, labels, labels, given=inputs["input_ids"])
+        if row.withheld:  # in the whole target, since a value that is cut off could not be found
+            whole = self._tokenizer(text_target=target, verbose=False)["input_ids"]
+            masked = without_withheld(row, self._tokenizer, whole, whole, given=inputs["input_ids"])
+            labels = masked if whole == labels else [*masked[: len(labels) - 1], labels[-1]]
         example = {**inputs, "labels": labels, REFERENCE: target}
         if self._config.answer_form == "accepted":
             example[_OTHERS] = json.dumps(other_answers(row, self._config))
