@@ -141,6 +141,12 @@ def test_an_id_makes_records_one_person_and_a_conversations_id_makes_nobody_anot
     assert count_kept("Quillfeld", records, group_column="chat_id") == 0
 
 
+@pytest.mark.parametrize(("answer", "name"), [("Ask Dr. Fennimark.", "Fennimark"), ("Try Maria Plus.", "Maria Plus")])
+def test_a_doctors_or_a_products_name_stays_in_answers_to_unnamed_persons(answer, name):
+    assert count_kept(name, answered(answer)) == len(TOPICS)
+    assert count_kept("Maria Stone", answered("Ask Maria Stone.")) == 0
+
+
 def test_a_patient_who_is_named_to_several_nurses_is_still_a_person():
     assert count_kept("Windlow", told("That is Robert Windlow.", CUSTOMERS)) == 0
 

@@ -106,7 +106,7 @@ def mentions_in(
             is_general=is_answer and not _YOURS.search(before),
             is_preset=turn.role == SYSTEM,
             is_speaker=is_answer and bool(_SPEAKER.search(before) or _IS_HERE.match(after)),
-            has_profession=bool(_PROFESSION.search(before)),
+            has_profession=bool(_PROFESSION.search(before) or _PROFESSION.match(value.text.partition(" ")[0] + " ")),
             context=tuple({folded(word) for word in WORD.findall(f"{before} {after}") if word.isalpha()}),
         )
     return list(mentions.values())

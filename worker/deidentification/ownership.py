@@ -77,17 +77,18 @@ def looks_personal(key: str, lexicon: Lexicon) -> bool:
 def _is_shared_name(said: Sequence[Sighting], num_records: int, usage: Usage, lexicon: Lexicon) -> bool:
     """A patient can be named to several nurses, so a name must also be a company's, a product's or an employee's."""
     key = said[0][0].key
-    is_doubtful = 2 * sum(mention.is_found for mention, _ in said) < len(said)
-    is_doubtful &= not lexicon.is_given_name(key.split()[0])
+    first, *rest = key.split()
+    is_rarely_found = 2 * sum(mention.is_found for mention, _ in said) < len(said) and not lexicon.is_given_name(first)
+    is_thing = is_rarely_found or bool(rest and lexicon.is_ordinary(rest[-1]) and not lexicon.may_be_name(rest[-1]))
+    is_professional = any(mention.has_profession for mention, _ in said)
     is_speaker = key in usage.speakers
-    is_employee = is_speaker or any(mention.has_profession for mention, _ in said)
-    if not (is_doubtful or is_employee or usage.is_widespread(num_records) or not looks_personal(key, lexicon)):
-        return False
+    is_widespread = usage.is_widespread(num_records)
     strangers = [(mention, subject) for mention, subject in said if not _has_namesake(key, subject)]
     persons = [_named_person_in(subject) for _, subject in strangers]
-    if is_doubtful or (is_speaker and " " not in key):
-        return _num_persons(strangers, persons, usage, usage.is_widespread(num_records)) >= SEVERAL
-    return _num_different(filter(None, persons)) >= SEVERAL
+    if is_thing or is_professional or (is_speaker and not rest):
+        return _num_persons(strangers, persons, usage, is_widespread) >= SEVERAL
+    may_be_shared = is_speaker or is_widespread or not looks_personal(key, lexicon)
+    return may_be_shared and _num_different(filter(None, persons)) >= SEVERAL
 
 
 def _has_namesake(key: str, subject: Subject) -> bool:
