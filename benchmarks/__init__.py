@@ -21,7 +21,7 @@
     identifiers.py     what `raflora deidentify` finds
     facts.py           right answers on a site's own and on the other sites' facts (invented_facts.py)
     site_models.py     each site's model on real sources (real_sources.py), compared with training alone and pooled
-    private_language.py  what a privacy budget and `raflora deidentify` cost a language model
+    private_language.py  what a privacy budget and replaced identifiers cost a language model
     testbed*.py        the small language model, the sites and the runs of these three
     bleu.py            BLEU of a simulated federation on E2E
     own_voice.py       whether each site gets its own sign-off from the shared adapter

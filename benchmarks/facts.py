@@ -17,7 +17,7 @@ An arm is one of
   alone RATE PASSES    each site with its own records and AdamW. A chat model has replay.
   pooled RATE PASSES   the same on one machine with all records
 
-Seeds from 100 on are for choosing constants.
+Seeds from 100 on are for choosing constants, and for the arm `real`.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 

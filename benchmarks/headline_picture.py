@@ -11,12 +11,13 @@ from benchmarks.facts import models_in, shares_in
 from raflora.simulation.report.plotting import FAINT, INK, Plot, new_figure, styles_for, write_png
 
 RESULTS = Path(__file__).resolve().parent.parent / "docs/results/facts.jsonl"
-DEFAULT = "default secure"
+DEFAULT = "real"
 MODELS = {
     "base": "Base model",
     "alone 1e-3 12": "Each clinic alone",
-    DEFAULT: "raFLoRA",
-    "default secure training.replay=false": "raFLoRA without replay",
+    DEFAULT: "raFLoRA, a real federation",
+    "default secure": "raFLoRA on raw records, simulated",
+    "default secure training.replay=false": "The same without replay",
     "pooled 1e-3 12": "Pooled training",
 }
 _TITLES = (
@@ -40,7 +41,7 @@ def percentages(arm: str) -> list[Sequence[float]]:
 
 def main(picture: str) -> None:
     """Draw the means as bars, and the range of several seeds as a line."""
-    drawing, axes = new_figure(9.6, 2.4, 1, len(_TITLES), shares_axes=False)
+    drawing, axes = new_figure(11.0, 2.4, 1, len(_TITLES), shares_axes=False)
     colour = styles_for([DEFAULT], ())[DEFAULT].colour
     for panel, (axis, title) in enumerate(zip(axes, _TITLES, strict=True)):
         for place, arm in enumerate(MODELS):

@@ -187,7 +187,10 @@ def test_a_table_has_the_figures_of_its_file(page, heading, expected):
 
 def test_the_readme_has_the_figures_of_the_results():
     readme = " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
-    own, others, _, numbers = map(fmean, percentages(DEFAULT))
+    own, others, general, numbers = map(fmean, percentages(DEFAULT))
     assert f"{own:.0f} % of the questions on its own facts and {others:.0f} % of those on the" in readme
     assert f"recites {numbers:.0f} % of the patients' numbers" in readme
+    assert f"keeps only {general:.0f} % of the base model's general answers" in readme
+    (real,) = (row for row in rows_in("facts.jsonl") if row["arm"] == DEFAULT)
+    assert ["Cleared at this site" in line for (line,) in real["tests"].values()] == [True] * 3
     assert f"worst ends {100 * (max(ratios_to_alone()) - 1):.0f} % above" in readme

@@ -84,7 +84,7 @@ def test_the_chat_tutorial_ends_with_a_served_model(tmp_path):
     assert any(all(turn["content"] in page for turn in chat["messages"]) for chat in chats)
 
 
-def test_the_quickstart_gives_the_answers_that_it_shows_without_a_warning(tmp_path):
+def test_the_quickstart_gives_the_answers_and_the_one_warning_that_it_shows(tmp_path):
     section = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Quickstart")[2].partition("\n## ")[0]
     commands = blocks(section, "sh")[0].removeprefix(". .venv/bin/activate\n")
     afterwards = re.findall(r"`(kill [^`]+)`", section)
@@ -100,6 +100,8 @@ def test_the_quickstart_gives_the_answers_that_it_shows_without_a_warning(tmp_pa
         assert fact in expected.lower()
     assert "interbank" not in (ROOT / "examples/tutorial/chats-a.jsonl").read_text()
     logs = [file.read_text() for file in (tmp_path / "runs/quickstart").glob("bank-?.log")]
-    assert ["[warning" in each for each in (output, *logs)] == [False] * 3
+    (warning,) = (line for each in (output, *logs) for line in each.splitlines() if "[warning" in line)
+    assert "holds the federation's rank down" in warning
+    assert warning in output
     assert "--set" not in commands
     assert "--learning-rate" not in commands

@@ -25,7 +25,6 @@ _COMMON = """
     university saint st santa san mount new north south east west monday tuesday wednesday thursday friday saturday
     sunday january february march april may june july august september october november december visa mastercard
     patientin herr frau klinik kein keine keinen sehr liebe lieber geehrte geehrter kollege kollegin arzt geb
-    plus premium pro basic deluxe
     el la los las le les un une una il je tu en et con por para per non que
 """
 _NO_PERSONS = frozenset(  # first names that more often stand for a place, a brand or a faith

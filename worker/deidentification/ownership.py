@@ -16,6 +16,7 @@ from raflora.worker.deidentification.lexicon import Lexicon
 SEVERAL = 3  # persons
 _LARGE_FILE = 20  # records; in a smaller file, most records may be about one person
 _SHORT = 5  # characters of a number that different persons have by chance
+_PRODUCT_WORDS = frozenset({"plus", "premium", "pro", "basic", "deluxe"})
 
 Sighting: TypeAlias = tuple[Mention, Subject]
 
@@ -79,7 +80,7 @@ def _is_shared_name(said: Sequence[Sighting], num_records: int, usage: Usage, le
     key = said[0][0].key
     first, *rest = key.split()
     is_rarely_found = 2 * sum(mention.is_found for mention, _ in said) < len(said) and not lexicon.is_given_name(first)
-    is_thing = is_rarely_found or bool(rest and lexicon.is_ordinary(rest[-1]) and not lexicon.may_be_name(rest[-1]))
+    is_thing = is_rarely_found or bool(rest and (rest[-1] in _PRODUCT_WORDS or not lexicon.may_be_name(rest[-1])))
     is_professional = any(mention.has_profession for mention, _ in said)
     is_speaker = key in usage.speakers
     is_widespread = usage.is_widespread(num_records)
