@@ -75,6 +75,7 @@ def site(folder: Path, order: ModelOrder = VIT_ORDER, name: str = "ada", **more:
             prompt_column="question",
             response_column="answer",
             max_length=128,
+            replace_identifiers=False,  # each site would invent other names, and the tests compare sites
         ),
     }
     return WorkerConfig.model_validate(settings | more)

@@ -4,6 +4,7 @@ import asyncio
 import io
 import json
 import os
+import re
 import shlex
 import shutil
 from contextlib import chdir, redirect_stderr, redirect_stdout
@@ -275,9 +276,11 @@ def test_a_changed_tokenizer_is_reported():
         predicted("site/a")
 
 
-def test_an_audit_tests_the_model_of_the_site():
-    weights = sha256(files_of("site/a/home")["adapter_model.safetensors"]).hexdigest()
-    assert weights in run("audit", "site/a", "--format=json", code=1)[0]
+def test_an_audit_tests_the_global_adapter_and_the_model_of_the_site():
+    report = run("audit", "site/a", "--format=json")[0]
+    for folder, name in (("adapter", "the global adapter"), ("home", "this site's own model")):
+        weights = sha256(files_of(f"site/a/{folder}")["adapter_model.safetensors"]).hexdigest()
+        assert re.search(f"{name} of round [0-9]+, SHA-256 {weights}", report)
 
 
 def test_a_copied_folder_uses_its_own_files(tmp_path):

@@ -32,6 +32,14 @@ _NEWER_SETTINGS = frozenset(
 _NEWER_COLUMNS = frozenset({"audio_column", "chosen_column", "rejected_column", "decimal_separator"})  # likewise
 _NEWER_COLUMNS |= {"documents", "batch_by_length", "system_message", "split_column", "include", "exclude"}
 _NEWER_COLUMNS |= {"reasoning_column", "option_columns", "json_columns", "answer_form", "enable_thinking"}
+_OF_IDENTIFIERS = {
+    "replace_identifiers",
+    "public_values",
+    "personal_values",
+    "identifier_classifiers",
+    "identifier_locale",
+}
+_NEWER_COLUMNS |= _OF_IDENTIFIERS
 _PLACEMENT = {"offload"}  # changes an update only by rounding, and older releases lack it
 # Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
 _VOLATILE_FIELDS = (
@@ -70,7 +78,8 @@ def compute_data_stamp(config: WorkerConfig, task: str) -> str:
         return ""
     if len(files) > _MAX_FILES:
         return ""
-    files += [file_of(config.data.opt_out.expanduser())] if config.data.opt_out else []
+    lists = config.data.opt_out, config.data.public_values, config.data.personal_values
+    files += [file_of(path.expanduser()) for path in lists if path]
     seen = [[str(path), path.stat().st_mtime_ns, path.stat().st_size] for path in files if path.is_file()]
     dumped = config.model_dump(mode="json", include={"model", "data"}, exclude={"model": _PLACEMENT})
     for key in _NEWER_COLUMNS - config.data.model_dump(exclude_defaults=True).keys():
@@ -127,6 +136,7 @@ def checkpoint_name(work: str, config: WorkerConfig, num_examples: int) -> str:
     listed = file_of(config.data.opt_out.expanduser()) if config.data.opt_out else None
     listed_at = listed.stat().st_mtime_ns if listed and listed.exists() else 0
     unset = {key for key in ("split_column", "include", "exclude") if not getattr(config.data, key)}  # 0.7.0 lacks them
+    unset |= _OF_IDENTIFIERS - config.data.model_dump(exclude_defaults=True).keys()
     settings = config.model_dump_json(
         include={"model": True, "data": True, "policy": {"privacy"}}, exclude={"model": _PLACEMENT, "data": unset}
     )
