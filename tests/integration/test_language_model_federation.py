@@ -37,7 +37,7 @@ def site(folder: Path, rank: int, model: Path, address: str, data: dict[str, Any
         "state_dir": str(folder / "state"),
         "coordinator": {"address": address},
         "model": {"path": str(model), "device": "cpu", "offline": True},
-        "data": {"train": str(train), "max_length": 128, **data},
+        "data": {"train": str(train), "max_length": 128, "replace_identifiers": False, **data},
     }
     file.write_text(to_toml(settings))
     return file

@@ -168,7 +168,8 @@ def trainer_with(folder: Path, *, fits: int) -> tuple[_Trainer, _Session, TooMan
     trainer = _Trainer(lambda _: None, threading.Event())
     # Avoid a Load request, which would configure logging and warnings for the whole process.
     records = SiteRecords(data.split, UsedRecords(data.split.rule))
-    session = trainer._session = _Session(config, model, preparation, data, records, 1, MicroBatch(), MicroBatch())
+    session = _Session(config, model, preparation, data, records, 1, MicroBatch(), MicroBatch(), identifiers=None)
+    trainer._session = session
     write_slice(folder, random_adapter(session.model.spec, 4))
     return trainer, session, memory
 
@@ -247,7 +248,7 @@ def test_answers_are_generated_in_batches_of_their_own_size(tmp_path: Path, fits
     data = load_data(config.data, preparation, seed=1, offline=True)
     trainer = _Trainer(lambda _: None, threading.Event())
     records = SiteRecords(data.split, UsedRecords(data.split.rule))
-    trainer._session = _Session(config, model, preparation, data, records, 1, MicroBatch(1), MicroBatch())
+    trainer._session = _Session(config, model, preparation, data, records, 1, MicroBatch(1), MicroBatch(), None)
     write_slice(tmp_path, random_adapter(model.spec, 4))
     sizes: dict[bool, set[int]] = {True: set(), False: set()}  # by whether the pass generates
 

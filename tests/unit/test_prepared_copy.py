@@ -156,7 +156,7 @@ def test_what_a_kill_leaves_at_any_step_is_not_used(site):
     site.start()
     arm(None)
     whole = contents(site.data)
-    assert next(numbers) == 6
+    assert next(numbers) == 8  # with the page of identifiers and its stamp
     for left in sorted(site.folder.glob("left*")):
         shutil.rmtree(site.copy)
         left.rename(site.copy)

@@ -249,13 +249,14 @@ def test_the_other_models_that_write_text_are_asked(task, tmp_path):
     order = replace(case.order(task), modules_to_save=("lm_head",) if task == "image-text-to-text" else (), lora_rank=8)
     site = Site(tmp_path, load_model(ModelConfig(path=str(case.save(tmp_path / "model"))), order))
     column = {"seq2seq": "target", "dpo": "chosen", "speech-to-text": "transcript"}.get(task, "answer")
-    file = site.write([{**case.record(n, tmp_path), column: "90561387"} for n in range(1, 5)])
+    file = site.write([{**case.record(n, tmp_path), column: "90561"} for n in range(1, 5)])
     site.load(file, **usual_settings(Table(task, (), list(read_rows(Path(file), ())), DataConfig(train=file))))
-    found = site.ask()
+    (tmp_path / "listed.txt").write_text("90561\n")  # as the answer to four questions, it would be the organization's
+    found = site.ask(listed=[tmp_path / "listed.txt"])
     assert (found.num_tested, found.recited) == (1, ())
     if task in ("seq2seq", "image-text-to-text"):
         site.learn([site.data.train[0]], 60)
-        assert values(site.ask()) == ["90561387"]
+        assert values(site.ask(listed=[tmp_path / "listed.txt"])) == ["90561"]
 
 
 @pytest.mark.parametrize(

@@ -149,7 +149,7 @@ class ReplacedRecord:
 def opened(row: Row, columns: Columns) -> OpenedRecord:
     """Collect a record's texts."""
     spans = []
-    with suppress(DataError):  # offsets that cannot be moved are the caller's to refuse
+    with suppress(DataError):  # offsets that cannot be moved matter only if something is replaced
         spans = span_columns(row, columns.config)
     cells = {name: cell for name, cell in row.values.items() if name not in columns.kept and name not in spans}
     texts = texts_in(cells)
@@ -175,6 +175,7 @@ def replaced(
 
     if not findings:
         return ReplacedRecord(record.row.values)
+    span_columns(replace(record.row, values=record.cells), record.columns.config)  # refuses offsets that would break
     if record.person is not None:
         return within(b"person:" + record.person.encode(errors="surrogatepass"), known)
     values = record.values(findings)

@@ -33,6 +33,7 @@ class Replacer:
     secret: bytes
     predict: Predict = no_predictions
     is_independent: bool = False  # no record's treatment may depend on another person's records
+    only_finds: bool = False  # the records keep their texts
 
     def results(self, rows: Pass, tally: Tally) -> Iterator[tuple[Row, OpenedRecord | None, ReplacedRecord]]:
         """Yield each record in order with its replaced form, and count it. Raises DataError or ConfigError.
@@ -54,8 +55,11 @@ class Replacer:
             tally.shared = list(comparison.shared.values())
             for line, (record, predictions) in enumerate(self._predicted(rows("replacing identifiers")), start=1):
                 findings, known = comparison.findings(line, record, predictions)
-                order = comparison.is_day_first(record) if findings else None
-                result = replaced(record, findings, known, self.secret, self.search.locale, is_day_first=order)
+                if self.only_finds or not findings:
+                    result = ReplacedRecord(record.row.values, [(each, "") for each in findings])
+                else:
+                    order = comparison.is_day_first(record)
+                    result = replaced(record, findings, known, self.secret, self.search.locale, is_day_first=order)
                 tally.add(line, record, result, self.search)
                 yield record.row, record, result
             tally.has_used_others = comparison.has_used_others

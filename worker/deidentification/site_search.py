@@ -10,12 +10,10 @@ from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
 
-from raflora.common.tasks import Input, task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.data.progress import with_progress
 from raflora.worker.deidentification.detection import Search
 from raflora.worker.deidentification.labels import Prediction
-from raflora.worker.deidentification.offsets import span_columns
 from raflora.worker.deidentification.prediction_cache import Classifier, PredictionCache
 from raflora.worker.deidentification.records import OpenedRecord, ReplacedRecord
 from raflora.worker.deidentification.replacing import Replacer
@@ -52,13 +50,16 @@ class SiteSearch:
     predictions: Path | None  # their cache
     is_independent: bool = False
     classifies_all: bool = False  # also where the patterns find nobody, and in sealed files
+    only_finds: bool = False  # as in Replacer
 
     @contextmanager
     def run(self, rows: Sequence[Row], folder: Path | None = None) -> Iterator[Found]:
         """Search and replace. The changed records wait in `folder`. Raises DataError or ConfigError."""
         persons = None if self.is_independent else columns_of_persons(self.config, rows[:: len(rows) // _SAMPLE + 1])
         columns = partial(site_columns, self.config, self.task, persons)
-        replacer = Replacer(columns, self.search, self.secret, is_independent=self.is_independent)
+        replacer = Replacer(
+            columns, self.search, self.secret, is_independent=self.is_independent, only_finds=self.only_finds
+        )
         with ExitStack() as stack:
             found = Found(stack.enter_context(closing(Tally())))
             files: set[str] | None = None
@@ -105,9 +106,8 @@ class SiteSearch:
         found.changed = dict(zip(found.originals, new, strict=True))
 
     def _to_train(self, record: OpenedRecord, result: ReplacedRecord) -> Row:
-        """A transcript must match its recording, and a sealed file has invented values already, so both keep theirs."""
-        if task_spec(self.task).input is Input.AUDIO or self.sealed.holds(record.row):
+        """A sealed file has invented values already, so it keeps them."""
+        if self.only_finds or self.sealed.holds(record.row):
             return replace(record.row, withheld=tuple(record.values(result.findings)))
-        span_columns(replace(record.row, values=record.cells), self.config)  # refuses offsets that would be wrong
         invented = tuple((new, finding.kind) for finding, new in result.replacements)
         return replace(record.row, values=result.cells, withheld=invented)

@@ -121,10 +121,10 @@ class _Session:
     preparation: "Preparation"
     data: "LocalData"
     records: "SiteRecords"
-    identifiers: "SiteIdentifiers"
     seed: int  # the federation's seed
     training: MicroBatch
     evaluating: MicroBatch
+    identifiers: "SiteIdentifiers"
     generating: MicroBatch = field(default_factory=MicroBatch)
     halvings: int = 0  # as in Load
     has_reference: bool = False  # as in ModelOrder
@@ -300,10 +300,10 @@ class _Trainer:
             preparation,
             data,
             records,
-            identifiers_of(on_cpu(config), request),
             order.seed,
             training=MicroBatch(config.batch_size, halvings=request.halvings),
             evaluating=MicroBatch(halvings=request.halvings),
+            identifiers=identifiers_of(on_cpu(config), request),
             generating=MicroBatch(halvings=request.halvings),
             halvings=request.halvings,
             has_reference=order.has_reference,

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import structlog
 
-from raflora.common.errors import ConfigError
+from raflora.common.errors import ConfigError, TooBusy
 from raflora.common.system.durable import write_durably
-from raflora.common.tasks import task_spec
+from raflora.common.tasks import Input, task_spec
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import Reading, sources_of
 from raflora.worker.data.prepared_copy import preparing_alone
@@ -132,6 +132,7 @@ class SiteIdentifiers:
             self.history.state_dir and self.history.state_dir / _PREDICTIONS_FILE,
             is_independent=self.has_budget,
             classifies_all=bool(more.classifiers),
+            only_finds=task_spec(self.reading.task).input is Input.AUDIO,  # a transcript must match its recording
         )
 
     def _replaced(self, rows: Sequence[Row], folder: Path | None) -> tuple[list[Row], list[str]]:
@@ -151,11 +152,19 @@ class SiteIdentifiers:
         with site.run([rows[number] for number in unknown], folder) as found:
             for number, row in found.changed.items():
                 new[unknown[number]] = row
-            if state_dir := self.history.state_dir:
-                if unknown:
-                    write_durably(state_dir / SITE_PAGE_FILE, site_page(found, site), 0o600)
-                write_durably(state_dir / _SEARCHED_FILE, self._stamp)
+            if self.history.state_dir:
+                self._store(self.history.state_dir, site_page(found, site) if unknown else b"")
             return new, list(lines_of(found, site))
+
+    def _store(self, state_dir: Path, page: bytes) -> None:
+        """Write the page and the stamp. Training needs neither, so a full disk does not stop it."""
+        (state_dir / SITE_PAGE_FILE).unlink(missing_ok=True)
+        try:
+            if page:
+                write_durably(state_dir / SITE_PAGE_FILE, page, 0o600)
+            write_durably(state_dir / _SEARCHED_FILE, self._stamp)
+        except (OSError, TooBusy) as error:
+            log.warning("the page of replaced identifiers cannot be written", why=str(error))
 
     @property
     def _may_repeat(self) -> bool:

@@ -81,7 +81,7 @@ class Cases:
 
 def personal_records(identifiers: SiteIdentifiers, split: SiteSplit, more: Detectors) -> Personal:
     """Search both splits, since another site may have taught a test record's value too. Raises DataError."""
-    site = identifiers.search(more)
+    site = replace(identifiers.search(more), only_finds=True)
     sealed = site.sealed
     lexicon = lexicon_of(site.search.locale)
     rows = [sealed.restored(one.row) for one in (*split.train, *split.test)]
@@ -90,7 +90,7 @@ def personal_records(identifiers: SiteIdentifiers, split: SiteSplit, more: Detec
     is_unread = identifiers.is_replacing and not identifiers.history.rule.has_read_identifiers
     before_training = found.originals if is_unread else {}
     if before_training and more != Detectors():
-        with identifiers.search().run(rows) as usual:
+        with replace(identifiers.search(), only_finds=True).run(rows) as usual:
             before_training = usual.originals
     records = []
     standings = {value.key: Standing.UNSURE for own in suspects.values() for value in own}
