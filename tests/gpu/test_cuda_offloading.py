@@ -166,7 +166,14 @@ async def served(folder: Path, offload: str, *, processes: int = 1, is_killed: b
         checkpoint_seconds=0,
         launch=LaunchConfig(processes=processes),
         model=ModelConfig(path=str(folder), device="cuda", offload=offload, gradient_checkpointing=True, offline=True),
-        data=DataConfig(train=rows, test=rows, prompt_column="question", response_column="answer", chat=True),
+        data=DataConfig(
+            train=rows,
+            test=rows,
+            prompt_column="question",
+            response_column="answer",
+            chat=True,
+            replace_identifiers=False,
+        ),
     )
     trainer = TrainerProcess(600, launch=config.launch)
     try:

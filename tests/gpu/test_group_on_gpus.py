@@ -44,6 +44,7 @@ def settings(folder: Path, launch: LaunchConfig) -> WorkerConfig:
             prompt_column="question",
             response_column="answer",
             max_length=128,
+            replace_identifiers=False,
         ),
     )
 

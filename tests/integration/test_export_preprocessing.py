@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.search, pytest.mark.torch]
 Record = Mapping[str, Any]
 WORDS = ("good", "bad", "film", "book", "very", "not", "a", "the")
 TAGS = ("O", "B-THING", "I-THING")
-ANSWERS = {"prompt_column": "question", "response_column": "answer"}
+ANSWERS = {"prompt_column": "question", "response_column": "answer", "replace_identifiers": False}
 
 
 def texts(_: Path) -> list[Record]:

@@ -203,5 +203,6 @@ async def test_the_data_of_a_language_model_can_be_previewed(tmp_path: Path) -> 
     tiny_llama(tmp_path / "model")
     records = [{"prompt": one["question"], "response": one["answer"]} for one in word_problems(25)]
     config = site(tmp_path / "ada", "127.0.0.1:1", records[:20], records[20:])
+    config = config.model_copy(update={"data": config.data.model_copy(update={"identifier_classifiers": ()})})
     found = await TrainerProcess(60).preview(Preview(config.model_dump_json(), LLAMA_ORDER))
     assert (found.summary.num_records, sum(found.summary.lengths), found.summary.class_counts) == (20, 20, ())
