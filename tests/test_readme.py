@@ -156,10 +156,13 @@ def rows_in(name):
 
 
 def private_language_rows():
-    rows = {(row["records"], row["arm"].split()[0]): row for row in rows_in("private-language.jsonl")}
+    def mean_of(figure, key):
+        rows = rows_in("private-language.jsonl")
+        return fmean(row[figure] for row in rows if (row["records"], row["arm"].split()[0]) == key)
+
     shown = [(2000, arm) for arm in ("base", "default", "deidentified", "own-noise", "shared-noise")]
     shown += [(10000, arm) for arm in ("own-noise", "shared-noise")]
-    return [[f"{key[0]:,}", f"{100 * rows[key]['right']:.1f}", f"{rows[key]['loss']:.2f}"] for key in shown]
+    return [[f"{key[0]:,}", f"{100 * mean_of('right', key):.1f}", f"{mean_of('loss', key):.2f}"] for key in shown]
 
 
 def small_budget_rows():
