@@ -27,7 +27,10 @@ _TABLES = """
         PRIMARY KEY (list, key)) WITHOUT ROWID;
     CREATE TABLE forms (form BLOB, scope BLOB, line INTEGER);
 """
-REPLACED, UNCLEAR, SUSPECTED = "replaced", "unclear", "suspected"  # the lists of values
+# The lists of values.
+REPLACED = "replaced"
+UNCLEAR = "unclear"
+SUSPECTED = "suspected"
 
 
 @dataclass(frozen=True)
