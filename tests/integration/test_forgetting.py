@@ -27,6 +27,7 @@ pytestmark = [pytest.mark.search, pytest.mark.torch]
 SETTINGS = ("rounds.num_rounds=1", "adapter.global_rank=8", "evaluation.scored_answers=0")
 LONG_ROUND = ("training.local_steps=40", "training.learning_rate=3e-3", "training.batch_size=4")
 ONE_SITE = ("rounds.min_clients=1", "rounds.quorum=1")
+AT_SITES = ("compared_prompts=0", "data.replace_identifiers=false")  # the random prompts look like account numbers
 ASKED = ["".join(Random(seed).choices("#%&0123", k=50)) for seed in range(40)]  # noqa: S311
 
 
@@ -54,7 +55,7 @@ async def federate(base, sites, *settings, options=(), own=()):
         for name in sites:
             await run("site", "add", name, "--folder=fed", f"--out={name}.token")
             joining = JoinOptions(f"{name}.token", Path("train.jsonl"), base, rank=8, yes=True)
-            configs.append(settings_of(WorkerConfig, await ensure_settings(joining, ("compared_prompts=0", *own))))
+            configs.append(settings_of(WorkerConfig, await ensure_settings(joining, (*AT_SITES, *own))))
         await asyncio.gather(*map(work, configs))
         await run("export", "out", "--identity=fed/operator")
         await run("status", "--identity=fed/operator")
