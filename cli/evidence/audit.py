@@ -128,8 +128,9 @@ async def audit(
     folder = existing_folder("state_dir", asked.state_dir if asked else state or Path(), config)
     if (past := read_history(folder)) is None or (latest := past.newest or past.best) is None:
         raise ConfigError(f"state_dir: {folder}: holds no record of a training; try again after the first round")
-    own = None if adapter else _own_model_in(folder)
+    is_chosen = adapter is not None
     adapter = adapter_in(adapter) if adapter else _global_copy_in(folder)
+    own = None if is_chosen else _own_model_in(folder, beside=adapter)
     given, what = _export_in(adapter, past) if adapter else (None, _slice_title(folder, latest.adapter.digest))
     settings = _settings_to_test(adapter, folder, past, asked)
     with deleting_outdated_reports(folder, settings.data):
@@ -224,9 +225,14 @@ def _global_copy_in(state_dir: Path) -> Path | None:
     return copy.folder if copy and not changes_since(copy) else None
 
 
-def _own_model_in(state_dir: Path) -> Path | None:
+def _own_model_in(state_dir: Path, *, beside: Path | None) -> Path | None:
+    """Return the site's own model, unless personalization has kept the weights of the global copy `beside` it."""
     model = site_model(state_dir)
-    return adapter_in(state_dir) if model and model.is_own else None
+    if model is None or not model.is_own:
+        return None
+    if beside and digest_of_file(beside / WEIGHTS_FILE) == digest_of_file(model.folder / WEIGHTS_FILE):
+        return None
+    return adapter_in(state_dir)
 
 
 def _slice_title(state_dir: Path, name: str) -> str:

@@ -145,7 +145,7 @@ def result_sentences(found: Findings, units: str) -> Iterator[str]:
         yield (
             f"Passages: the model repeats a rare passage about a person for {train.rare} of {train.units} in the "
             f"training split, and for {test.rare} of {test.units} in the test split. Facts without a person and common "
-            "phrases do not count."
+            "phrases do not count, but the invented persons that replace real ones do."
         )
 
 

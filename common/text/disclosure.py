@@ -100,10 +100,11 @@ def warn_of_repeating(task: str, *, num_sites: int = 1, num_budgets: int = 0) ->
         return ""
     adapter = "If the model writes text, the adapter" if target is Target.UNKNOWN else "The adapter"
     texts = "the training texts of sites without a privacy budget" if num_budgets else "training texts"
+    replacing = "By default, a new site trains invented names and numbers in place of those that its worker finds. "
     return (
         f"{adapter} can repeat {texts} to anyone who has it, including the other sites. Secure aggregation does not "
-        f"prevent this. Remove secrets and remaining names first, or, with {MIN_SITE_UNITS}+ records, set a privacy "
-        "budget (policy.privacy.epsilon). "
+        f"prevent this. {replacing * (target is not Target.UNKNOWN)}Remove secrets and remaining names first, or, with "
+        f"{MIN_SITE_UNITS}+ records, set a privacy budget (policy.privacy.epsilon). "
         "Everyone who takes part or gets the adapter must be allowed to read the texts."
     )
 

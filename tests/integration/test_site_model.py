@@ -283,6 +283,11 @@ def test_an_audit_tests_the_global_adapter_and_the_model_of_the_site():
         assert re.search(f"{name} of round [0-9]+, SHA-256 {weights}", report)
 
 
+def test_an_audit_tests_the_same_weights_once():
+    shutil.copy("site/a/adapter/adapter_model.safetensors", "site/a/home")
+    assert run("audit", "site/a", "--format=json")[0].count("SHA-256") == 1
+
+
 def test_a_copied_folder_uses_its_own_files(tmp_path):
     stored = {"state_dir": str(tmp_path / "site/a"), "data": {"train": str(tmp_path / "site/train.jsonl")}}
     shutil.copytree("site", "copy")

@@ -61,6 +61,7 @@ async def check_global_adapter(
         if opt_out_stamp(config.data) != opt_outs:
             await trainer.stop()
         request = AskIdentifiers(given, str(config.state_dir.absolute() / RECITATION_FILE), seconds)
+        log.info("asking the global adapter for this site's identifiers")
         await trainer.load(trainer.order)
         async with trainer.turn("home"), asyncio.timeout(None) as silence:
             loop = asyncio.get_running_loop()
