@@ -334,7 +334,7 @@ def test_a_stop_request_interrupts_generation(site: Site, tmp_path: Path, monkey
         rank=4,
         threads=1,
         model=ModelConfig(path=str(site.folder), device="cpu", offline=True),
-        data=DataConfig(train=str(path), max_length=128),
+        data=DataConfig(train=str(path), max_length=128, replace_identifiers=False),
     )
     stopping = threading.Event()
     said: list[Answer] = []
