@@ -26,6 +26,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import cycle
 from math import ceil
 from operator import itemgetter
 from pathlib import Path
@@ -82,6 +83,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--source", choices=("clinics", "lists"), default="lists")
     parser.add_argument("--facts", type=int, default=180, help="of the lists, at all sites together")
+    parser.add_argument("--wordings", type=int, default=invented_facts.TRAINED_WORDINGS, help="of each listed fact")
+    parser.add_argument("--ranks", type=int, nargs="+", default=[GLOBAL_RANK], help="of the lists' sites, in turn")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--arms", nargs="*", default=["base", "alone 1e-3 12", "default", "pooled 1e-3 12"])
     parser.add_argument("--results", type=Path, default=Path("runs/facts.jsonl"))
@@ -93,7 +96,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
             if given.source == "clinics":
                 setting, study = {"model": CHAT_MODEL, "facts": 18}, _clinics(seed)
             else:
-                setting, study = {"model": testbed.MODEL, "facts": given.facts}, _lists(seed, given.facts, Path(folder))
+                setting = {
+                    "model": testbed.MODEL,
+                    "facts": given.facts,
+                    "wordings": given.wordings,
+                    "ranks": given.ranks,
+                }
+                study = _lists(seed, given, Path(folder))
             setting = {"source": given.source, **setting, "seed": seed}
             rows = run_missing_arms(
                 given.results, setting, given.arms, partial(_run, study, seed, given.results.parent)
@@ -146,15 +155,16 @@ def _baseline(study: _Study, site: SimulatedClient, rate: float, passes: int) ->
 
 def _federated(study: _Study, words: Sequence[str]) -> dict[str, Any]:
     bed = study.bed
-    rank = bed.sites[0].rank
+    rank = max(site.rank for site in bed.sites)
     started = time.process_time()
     finished = federate(bed, "default", words, rank)
     seconds = round(time.process_time() - started)
     state = finished.checkpoint.state
-    got = AdapterDistributor(finished.setup.manifest, finished.checkpoint.adapter).for_rank(rank)
-    received = SiteAdapter(got.adapter, got.remainder)
+    handout = AdapterDistributor(finished.setup.manifest, finished.checkpoint.adapter)
     sites = {}
     for site in bed.sites:
+        got = handout.for_rank(site.rank)
+        received = SiteAdapter(got.adapter, got.remainder)
         choosing = replace(site, validation=site.validation[: ceil(HOLDOUT / 3 * site.num_examples)])
         stage = plan_for(rounds_of(finished, site), site.num_examples).own
         choice, found = SimulatedSite(bed.work, choosing).personalize(received, stage, None)
@@ -166,7 +176,8 @@ def _federated(study: _Study, words: Sequence[str]) -> dict[str, Any]:
         "best_round": state.result_round,
         "ended_too_early": ended_too_early(state) is not None,
         "training_seconds": seconds,
-        "global": study.figures(received),
+        "shown": [[r.number, r.knowledge.num_known, r.knowledge.num_facts] for r in state.history if r.evaluations],
+        "global": study.figures(SiteAdapter(handout.for_rank(rank).adapter, handout.for_rank(rank).remainder)),
         "sites": sites,
     }
 
@@ -191,14 +202,17 @@ def _real(study: _Study, folder: Path) -> dict[str, Any]:
     return found
 
 
-def _lists(seed: int, num_facts: int, folder: Path) -> _Study:
-    splits = [pairs_by_site(testbed.MODEL, records) for records in invented_facts.price_lists(seed, num_facts)]
-    ranks = dict.fromkeys(sorted(splits[0]), GLOBAL_RANK)
-    bed = load_splits([split[name] for split in splits for name in ranks], ranks, folder, work=UnpaddedWork)
+def _lists(seed: int, given: argparse.Namespace, folder: Path) -> _Study:
+    lists = invented_facts.price_lists(seed, given.facts, given.wordings)
+    splits = [pairs_by_site(testbed.MODEL, records) if records else {} for records in lists]
+    ranks = dict(zip(sorted(splits[0]), cycle(given.ranks)))
+    bed = load_splits([split.get(name, []) for split in splits for name in ranks], ranks, folder, work=UnpaddedWork)
 
     def figures(model: SiteAdapter) -> _Figures:
-        scores = {site.client_id: SimulatedSite(bed.work, site).scores(model, site.test) for site in bed.sites}
-        return {"right": {name: round(fmean(each.outcomes), 4) for name, each in scores.items()}}
+        sites = [SimulatedSite(bed.work, site) for site in bed.sites]
+        right = {each.client.client_id: fmean(each.scores(model, each.client.test).outcomes) for each in sites}
+        written = fmean(fmean(each.scores(model, each.client.train).outcomes) for each in sites)
+        return {"right": {name: round(share, 4) for name, share in right.items()}, "as_written": round(written, 4)}
 
     return _Study(bed, figures)
 

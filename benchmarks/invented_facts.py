@@ -152,7 +152,7 @@ _LISTED = (  # a wording is trained five times, then validated, then tested twic
 )
 # fmt: on
 _LIST_SITES = 6
-_TRAINED_WORDINGS = 5
+TRAINED_WORDINGS = 5
 
 
 def clinics(seed: int) -> Clinics:
@@ -190,8 +190,11 @@ def clinics(seed: int) -> Clinics:
     return Clinics(chats, facts, numbers)
 
 
-def price_lists(seed: int, num_facts: int) -> Splits:
-    """Return the price, duration and room of medical services at six sites. Each service is at one site."""
+def price_lists(seed: int, num_facts: int, num_wordings: int = TRAINED_WORDINGS) -> Splits:
+    """Return the price, duration and room of medical services at six sites. Each service is at one site.
+
+    With one wording of each fact, there are no validation records, since a worker would hold out none.
+    """
     random = Random(f"price lists {seed}")  # noqa: S311
     services = [" ".join(each) for each in product(_BODY_PARTS, _PROCEDURES)]
     if num_facts > len(services) * len(_LISTED):
@@ -204,7 +207,8 @@ def price_lists(seed: int, num_facts: int) -> Splits:
         site = f"site{number * _LIST_SITES // num_facts}"
         value = answer.format(y=random.randrange(10, 100))
         records = [Record(site, each.format(x=service), value) for each in questions]
-        train += records[:_TRAINED_WORDINGS]
-        validation.append(records[_TRAINED_WORDINGS])
+        first = number % TRAINED_WORDINGS if num_wordings < TRAINED_WORDINGS else 0
+        train += (records[(first + place) % TRAINED_WORDINGS] for place in range(num_wordings))
+        validation += records[TRAINED_WORDINGS : TRAINED_WORDINGS + (num_wordings > 1)]
         test += records[-_UNTRAINED:]
     return random.sample(train, len(train)), random.sample(validation, len(validation)), test

@@ -5,11 +5,12 @@ otherwise take most of the time. Its losses compare only among runs on the same 
 """
 
 from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import torch
-from tokenizers import Tokenizer, models, pre_tokenizers
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast
 
 MODEL = "EleutherAI/pythia-14m"
@@ -21,7 +22,7 @@ Pair = tuple[list[int], list[int]]  # the tokens of a prompt and of its response
 
 def tokenized(prompts: Sequence[str], responses: Sequence[str], name: str = MODEL) -> list[Pair]:
     """Return the records in the tokens of the original model."""
-    tokenizer: Any = AutoTokenizer.from_pretrained(name)
+    tokenizer = _original(name)
     of_prompts = tokenizer([f"{prompt}\n" for prompt in prompts])["input_ids"]
     return list(zip(of_prompts, tokenizer(list(responses))["input_ids"], strict=True))
 
@@ -31,20 +32,26 @@ def is_short(pair: Pair) -> bool:
     return sum(map(len, pair)) <= _MAX_TOKENS
 
 
-def record_of(pair: Pair) -> dict[str, str]:
-    """Return a record for the saved model, whose words stand for the original's tokens."""
-    prompt, response = (" ".join(f"t{token}" for token in part) for part in pair)
+@cache
+def _original(name: str) -> Any:
+    return AutoTokenizer.from_pretrained(name)
+
+
+def record_of(pair: Pair, name: str = MODEL) -> dict[str, str]:
+    """Return a record for the saved model, whose words are the original's tokens, and decode to the original text."""
+    prompt, response = (" ".join(_original(name).convert_ids_to_tokens(part)) for part in pair)
     return {"prompt": prompt, "response": response}
 
 
 def save_model(pairs: Sequence[Pair], folder: Path, name: str = MODEL) -> None:
     """Save the model and a tokenizer with the tokens of these records."""
-    original: Any = AutoTokenizer.from_pretrained(name)
+    original = _original(name)
     used = {token for pair in pairs for part in pair for token in part}
     tokens = [original.eos_token_id, _PAD, *sorted(used - {original.eos_token_id})]
-    names = ["<eos>", "<pad>", *(f"t{token}" for token in tokens[2:])]
+    names = ["<eos>", "<pad>", *original.convert_ids_to_tokens(tokens[2:])]
     words = Tokenizer(models.WordLevel({word: index for index, word in enumerate(names)}, unk_token="<pad>"))  # noqa: S106
     words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    words.decoder = decoders.ByteLevel()
     fast: Any = PreTrainedTokenizerFast
     fast(tokenizer_object=words, eos_token="<eos>", pad_token="<pad>").save_pretrained(folder)  # noqa: S106
 

@@ -57,10 +57,12 @@ def load_splits(
     pairs = [pair for split in splits for pair in split]
     testbed.save_model(pairs, folder / "model", base_model)
     file = folder / "records.jsonl"
-    file.write_text("".join(json.dumps(testbed.record_of(pair)) + "\n" for pair in pairs))
+    file.write_text("".join(json.dumps(testbed.record_of(pair, base_model)) + "\n" for pair in pairs))
     order = ModelOrder(TASK, (), tuple(targets) or ("all-linear",), (), lora_rank=max(ranks.values()), seed=0)
     model = load_model(ModelConfig(path=str(folder / "model"), device="cpu", offline=True), order)
-    config = DataConfig(train=str(file), test=str(file), prompt_column="prompt", response_column="response")
+    config = DataConfig(
+        train=str(file), test=str(file), prompt_column="prompt", response_column="response", answer_form="text"
+    )
     preparation = model.task.prepare(model.folder, model.base, model.labels, config)
     loaded = load_data(config, preparation, seed=0, offline=True, task=TASK)
     if targets:

@@ -16,7 +16,7 @@ _MAY_BE_NAMES = ("model.path", "data.train", "data.test", "privacy_ledger", "tra
 _KEYS = (
     *(_STATE, _AUTHORITY, *_MAY_BE_NAMES, "export_dir", "adapter.spec", "adapter.initial", "tracking.tensorboard"),
     *("data.opt_out", "policy_file", "coordinator.join_token_file", "launch.accelerate_config", "turns.folder"),
-    *("data.public_values", "data.personal_values"),
+    *("data.public_values", "data.personal_values", "data.questions"),
     *(f"{role}.tls.{name}_file" for role in ("server", "coordinator") for name in ("ca", "certificate", "key")),
 )
 

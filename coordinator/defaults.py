@@ -107,7 +107,7 @@ _REPLAY = """\
 replay = true                     # a chat model keeps its general knowledge; see `raflora docs forgetting`
 """
 _MAX_PASSES = """
-max_passes = {passes:<20} # the run makes up to this many while held-out records clearly improve"""
+max_passes = {passes:<20} # the run makes up to this many until the facts are learned"""
 _MIN_RECORDS = """
 min_records = {records:<19} # per round, at all sites together; a smaller round lists more of its words"""
 _SKIPPING = """

@@ -38,7 +38,7 @@ from raflora.common.secure_aggregation.quantization import limit_of, steps_of
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
-from raflora.common.tasks import task_spec
+from raflora.common.tasks import CAUSAL_LM, task_spec
 from raflora.common.telemetry.metric_names import LOSS, POOLED, TOKEN_ACCURACY
 from raflora.common.text.durations import parse_duration
 from raflora.common.text.text_files import read_text
@@ -701,6 +701,12 @@ def scores_answers(source: Manifest | CoordinatorConfig) -> bool:
     """Return whether generated answers are scored at the end. Any other method than `loss` has a score of its own."""
     is_wanted = source.evaluation.scored_answers > 0 and source.evaluation.method == "loss"
     return is_wanted and source.rounds.evaluate_every > 0 and task_spec(source.model.task).writes_answers
+
+
+def counts_facts(source: Manifest | CoordinatorConfig) -> bool:
+    """Return whether each evaluation counts the facts that the adapter knows."""
+    is_evaluated = source.rounds.evaluate_every > 0 and source.aggregation.protection is not Protection.PRIVATE
+    return is_evaluated and source.model.task == CAUSAL_LM and _trains_until_learned(source)
 
 
 def transfers_changes(source: Manifest | CoordinatorConfig) -> bool:

@@ -108,7 +108,7 @@ PURE_MAY_USE = frozenset(
     | {"raflora.common.reports.protection", "raflora.common.reports.combined_metrics", "raflora.common.modes"}
     | {"raflora.common.recipe.versions", "raflora.common.recipe.skipping", "raflora.common.lora.training_plan"}
     | {"raflora.common.changes.references", "raflora.common.recipe.momentum", "raflora.common.reports.retention"}
-    | {"raflora.common.recipe.run_length"}
+    | {"raflora.common.recipe.run_length", "raflora.common.reports.knowledge"}
 )
 # Standard library modules that a pure function must not use.
 IMPURE = frozenset(

@@ -26,12 +26,14 @@ EXACT, LAST_NUMBER = MATCHES = ("exact", "last-number")  # how a generated answe
 VALIDATION = "validation"  # the part of the held-out records by which a site chooses its adapter
 UNDIVIDED = "undivided"  # all of them serve that choice if they are too few for a reported score
 TEST = "test"  # the other part, on which it reports
-TRAINED = "trained"  # up to `max_examples` evenly spaced training examples, which get only the usual metrics
+FACTS = "facts"  # those of the training records, which get only their counts
+TRAINED = "trained"  # the same or, without facts, up to `max_examples` evenly spaced training examples
 UNFINISHED = "unfinished_answers"  # among the metrics of the part TEST
 SOCKET_OPTION = "--socket"  # extra option for a process group: the socket at which process 0 reaches the agent
 # In the state folder: an Evaluate line that locates DPO's reference, which personalization needs after the last task.
 REFERENCE_FILE = "reference/location.json"
 REPLAY_FILE = "replay.safetensors"  # in the state folder; it holds any system message of the records
+FACTS_FILE = "missed-facts.txt"  # in the state folder
 MAX_LINE_BYTES = 4 << 20  # enough for a spec with thousands of modules; a longer line is not a valid message
 
 
@@ -52,6 +54,7 @@ class ModelOrder:
     has_reference: bool = False  # DPO's reference is the adapter that REFERENCE_FILE names, not the base model
     has_noised_sums: bool = False  # the federation is private
     computes_head: bool = False  # the federation computes the head in closed form and then keeps it frozen
+    trains_all_facts: bool = False  # the federation counts the facts that its model knows, so none is held out
 
     @property
     def first_rank(self) -> int:
@@ -159,7 +162,7 @@ class Evaluate:
     counting: CountLimits | None = None  # request Evaluated.counts within these limits
     wants_sums: bool = False  # request Evaluated.sums
     quantities: tuple[str, ...] = ()  # the offered ones; those that are sums over examples take a pass of their own
-    part: str = ""  # VALIDATION, TEST, UNDIVIDED or TRAINED: request a language model's scores on that part
+    part: str = ""  # such as VALIDATION: request a language model's scores on that part
     is_base: bool = False  # with `part`: use the checkpoint's own modules_to_save, and none of the slice
 
 
@@ -222,6 +225,14 @@ class ScoreAnswers:
     is_warm: bool = False  # training started from the adapter that REFERENCE_FILE names, not from the base model
     is_noised: bool = False  # the sum will get noise
     per_person: bool = False  # as in Privacy
+
+
+@dataclass(frozen=True)
+class CheckFacts:
+    """Request: ask for the site's facts and questions, and write FACTS_FILE. Evaluated has the counts as `sums`."""
+
+    given: Evaluate  # location of the adapter
+    title: str  # of the adapter in that file
 
 
 @dataclass(frozen=True)
@@ -368,6 +379,7 @@ class Evaluated:
     test_digest: str = ""  # identifies the evaluated records and their targets; it never leaves the site
     losses: tuple[float, ...] = ()  # like `outcomes`; their mean is the loss per token
     retention: Retention | None = None
+    right_answers: tuple[float, ...] = ()  # with `losses`: 1 for each record whose tokens are all right
 
 
 @dataclass(frozen=True)
@@ -410,6 +422,7 @@ Request: TypeAlias = (
     | Compare
     | AskIdentifiers
     | ScoreAnswers
+    | CheckFacts
     | CheckRetention
     | DryRun
     | Preview
@@ -486,6 +499,8 @@ def _request(kind: object, content: dict[str, Any]) -> Request:  # noqa: C901, P
             return AskIdentifiers(given=_evaluate(content.pop("given")), detectors=_detectors(content), **content)
         case "ScoreAnswers":
             return ScoreAnswers(given=_evaluate(content.pop("given")), **content)
+        case "CheckFacts":
+            return CheckFacts(given=_evaluate(content.pop("given")), **content)
         case "CheckRetention":
             return CheckRetention(given=_evaluate(content.pop("given")), **content)
         case "End":
@@ -552,7 +567,7 @@ def _answer(kind: object, content: dict[str, Any]) -> Answer:
         case "Evaluated":
             outcomes, missed = (tuple(content.pop(name, ())) for name in ("outcomes", "missed_classes"))
             sums = {name: tuple(values) for name, values in content.pop("sums", {}).items()}
-            content["losses"] = tuple(content.get("losses", ()))
+            content |= {name: tuple(content.get(name, ())) for name in ("losses", "right_answers")}
             content["retention"] = Retention.from_json(fields) if (fields := content.get("retention")) else None
             return Evaluated(outcomes=outcomes, missed_classes=missed, sums=sums, **content)
         case "Collected":

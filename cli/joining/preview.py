@@ -30,6 +30,7 @@ from raflora.common.reports.quantities import (
     DATA_SUMMARY,
     HEAD_STATISTICS,
     INPUT_MOMENTS,
+    KNOWN_FACTS,
     LEAKAGE_COUNTS,
     LOSS_SPREAD,
     NOISED_COUNTS,
@@ -90,6 +91,7 @@ _NAMES = {
     BASIS_SKETCH: "a basis sketch (it reveals most words of up to 256 records)",
     DATA_SUMMARY: "a data summary",
     LEAKAGE_COUNTS: "leakage counts",
+    KNOWN_FACTS: "fact counts",
     **dict.fromkeys((CALIBRATION, ANSWER_SUMS, LOSS_SPREAD, NOISED_COUNTS), _SCORES),
 }
 

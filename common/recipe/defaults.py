@@ -30,7 +30,7 @@ class Defaults:
     is_language_model: bool = False  # it overfits soon, and its loss suffers from a ternary remainder
     min_round_records: int = 0  # of all sites together
     skips_small_sites: bool = False
-    max_passes: int = 0  # while the held-out records clearly improve
+    max_passes: int = 0  # until the facts are learned, and while the held-out records clearly improve
     uses_replay: bool = False
     freezes_token_layers: bool = True  # docs/decisions/0043
     learning_rate: str = "1e-3"  # as it is written
@@ -60,7 +60,7 @@ RECIPE_5 = replace(
     large_model_rank=64,  # training it takes 2 GB at 8B
     min_round_records=256,  # docs/decisions/0043
     skips_small_sites=True,
-    max_passes=12,
+    max_passes=60,
     uses_replay=True,
     freezes_token_layers=False,
 )

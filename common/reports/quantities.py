@@ -12,6 +12,7 @@ from raflora.common.modes import Protection
 from raflora.common.reports import answer_scores, leakage
 from raflora.common.reports.calibration import TEMPERATURES
 from raflora.common.reports.counts import CountLimits
+from raflora.common.reports.knowledge import FACT_COUNTS
 from raflora.common.reports.sums import ANSWER_SCORES, LEAKAGE, Sums
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
@@ -48,6 +49,7 @@ class Quantity:
     clip: float = 1.0  # in a private federation, the largest length of one record's or person's values
     is_uploaded: bool = False  # it comes from the training records, and is sent and protected like an update
     is_requested: bool = False  # it comes only in a round of its own
+    counts_test_records: bool = True  # otherwise `bound` holds whatever their number
 
     def has_size(self, size: int) -> bool:
         """Return whether any release sends this many values."""
@@ -176,6 +178,21 @@ LOSS_SPREAD = Quantity(
     size=2,  # the number of records, and the sum of their squared deviations from the site's loss
     bound=1e9,
 )
+KNOWN_FACTS = Quantity(
+    name=FACT_COUNTS,
+    mark="; offers fact counts",
+    words=lambda _: (
+        "with each evaluation, the numbers of facts in the training records and of the site's own questions, and how "
+        "many of each the model gets right, but none of them"
+    ),
+    switch="Whether to send how many facts the training records state, and how many of them and of `data.questions` the "
+    "model gets right. The run's length follows these counts.",
+    targets=(Target.TEXT,),
+    is_fixed=True,
+    size=4,
+    bound=1e9,
+    counts_test_records=False,
+)
 NOISED_COUNTS = Quantity(
     name="noised_counts",
     mark="",
@@ -193,6 +210,7 @@ _DECLARED = (
     LEAKAGE_COUNTS,
     ANSWER_SUMS,
     LOSS_SPREAD,
+    KNOWN_FACTS,
     NOISED_COUNTS,
 )
 QUANTITIES = {one.name: one for one in _DECLARED}
@@ -205,7 +223,7 @@ def checked_sums(sums: Mapping[str, Sequence[float]], num_examples: int, wanted:
     for name, values in sums.items():
         if name not in wanted or not (quantity := QUANTITIES[name]).size:
             raise InvalidRequest(f"sums: {name[:63]!r} is not among those that this federation adds up")
-        most = quantity.bound * num_examples
+        most = quantity.bound * (num_examples if quantity.counts_test_records else 1)
         if not quantity.has_size(len(values)) or not all(0 <= value <= most for value in values):
             raise InvalidRequest(f"{quantity.title}: {len(values)} values; expected {quantity.size} from 0 to {most:g}")
     return {name: tuple(values) for name, values in sums.items()}

@@ -1,20 +1,23 @@
-"""Whether a run's held-out records were still improving after two thirds of its passes. Pure.
+"""Whether a run still has something to learn after two thirds of its passes: facts, or right held-out answers. Pure.
 
-The learning rate is still high at that point. Its later decay improves them even if further passes would not.
-docs/decisions/0045 has the reasons.
+The learning rate is still high at that point. Its later decay improves every figure even if further passes would not.
+docs/decisions/0045 and 0061 have the reasons.
 """
 
 from dataclasses import dataclass, replace
 from itertools import accumulate
 
+from raflora.common.recipe.run_length import PLATEAU_RECORDS, repeats_per_pass
+from raflora.common.reports.knowledge import FACT_COUNTS, Knowledge
 from raflora.common.telemetry.metric_names import LOSS, TOKEN_ACCURACY, WHOLE_ANSWERS
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.scores import are_comparable, counted_value
 from raflora.coordinator.federation.state import State
-from raflora.coordinator.federation.workload import work_in
+from raflora.coordinator.federation.workload import records_in, work_in
 
 _FALL_PER_PASS = 0.05  # of an error, so that a long run must gain more before it grows again
 _TOLERANCE = 1e-6
+_FEW_MISSED = 0.05  # of the facts; the cooldown learns most of these
 
 
 @dataclass(frozen=True)
@@ -26,20 +29,23 @@ class _Error:
     least: float  # a smaller fall does not count, since an error near zero keeps falling by large fractions
 
     def of(self, record: RoundRecord, state: State) -> float:
-        """Return the error on the held-out records, or NaN if it was not reported."""
+        """Return the error, or NaN if it was not reported."""
+        if self.metric == FACT_COUNTS:
+            return record.knowledge.missed
         value = counted_value(record, replace(state.known_rules.stopping, metric=self.metric))
         return value if self.metric == LOSS else 1 - value
 
 
 _LOSS = _Error("the validation loss", LOSS, 0.01)
-# A fact is one token in a dozen, and the loss can hide its gain behind tokens that no model can predict.
+_MISSED_FACTS = _Error("the share of missed facts", FACT_COUNTS, 0.02)
+# Where no facts are counted: the loss can hide a gain behind tokens that no model can predict.
 _WRONG_TOKENS = _Error("the share of wrong tokens in held-out answers", TOKEN_ACCURACY, 0.005)
 _WRONG_ANSWERS = _Error("the share of held-out answers with a wrong token", WHOLE_ANSWERS, 0.01)
 
 
 @dataclass(frozen=True)
 class Improvement:
-    """A clear fall of an error."""
+    """A reason for more passes."""
 
     round: int  # whose evaluation has shown it
     sentence: str
@@ -52,16 +58,20 @@ class _Evaluated:
 
 
 def improvement_in(state: State) -> Improvement | None:
-    """Return what improved during the second third of the current passes. None also if that is not known yet."""
+    """Return what the second third of the current passes has left to learn. None also if that is not known yet."""
     planning = state.known_rules.planning
     passes = state.training and state.training.passes
     if not (planning and passes) or (compared := _compared(state)) is None:
         return None
     before, latest = compared
-    errors = (_WRONG_TOKENS, _WRONG_ANSWERS, _LOSS) if planning.trains_until_learned else (_LOSS,)
+    known = latest.knowledge
+    if known.lacks_facts and _is_short(state, passes):  # facts are learned suddenly, after a plateau
+        return Improvement(latest.number, _few_facts(known))
     needed = _FALL_PER_PASS * (passes / 3 if planning.trains_until_learned else 1)
-    if all(each.of(latest, state) > each.of(before, state) for each in (_LOSS, _WRONG_TOKENS)):
-        return None
+    errors = [_MISSED_FACTS] if known.missed > _FEW_MISSED and known.leads(before.knowledge) else []
+    if not all(each.of(latest, state) > each.of(before, state) for each in (_LOSS, _WRONG_TOKENS)):
+        of_answers = (_WRONG_ANSWERS,) if known.num_facts else (_WRONG_TOKENS, _WRONG_ANSWERS)
+        errors += (*of_answers, _LOSS) if planning.trains_until_learned else (_LOSS,)
     for error in errors:
         then = error.of(before, state)
         now = error.of(latest, state)
@@ -79,14 +89,29 @@ def improvement_is_known(state: State) -> bool:
 def unfinished_learning(state: State) -> Improvement | None:
     """Return why a finished run would gain from more passes.
 
-    It would not if it gets nearly all tokens right, or if its cooldown has improved nothing.
+    It would if it lacks facts. Otherwise, it would not if it gets nearly all tokens right, or if its cooldown has
+    improved nothing.
     """
+    if (result := state.record_of(state.result_round)) and result.knowledge.lacks_facts:
+        return Improvement(result.number, _few_facts(result.knowledge))
     last = state.newest_evaluated
     if last is None or _WRONG_TOKENS.of(last, state) < _WRONG_TOKENS.least or (found := improvement_in(state)) is None:
         return None
     decided = state.history[found.round - 1]
     has_gained = any(each.of(decided, state) - each.of(last, state) >= each.least for each in (_LOSS, _WRONG_TOKENS))
     return found if has_gained or decided is last else None
+
+
+def _few_facts(known: Knowledge) -> str:
+    return f"the adapter knew only {known.num_known:,} of {known.num_facts:,} facts"
+
+
+def _is_short(state: State, passes: float) -> bool:
+    planning = state.known_rules.planning
+    assert planning is not None and state.training is not None, "the run has passes"  # noqa: S101, PT018
+    records = records_in(state)
+    repeats = repeats_per_pass(records, planning.epoch_parts, state.training.batch_size)
+    return passes * repeats * sum(records) < PLATEAU_RECORDS
 
 
 def _compared(state: State) -> tuple[RoundRecord, RoundRecord] | None:
@@ -101,7 +126,7 @@ def _compared(state: State) -> tuple[RoundRecord, RoundRecord] | None:
     records = state.kept_history
     done = accumulate(map(work_in, records))
     every = (_Evaluated(each, own / work) for each, own in zip(records, done, strict=True))
-    evaluated = [each for each in every if _LOSS.of(each.record, state) >= 0]  # a round without a loss has NaN
+    evaluated = [each for each in every if _LOSS.of(each.record, state) >= 0 or each.record.knowledge.num_facts]
     for latest in (each for each in evaluated if each.progress >= 2 / 3 - _TOLERANCE):
         earlier = [
             each

@@ -12,6 +12,7 @@ from math import fsum
 
 from raflora.common.reports.combined_metrics import combined_metrics
 from raflora.common.reports.counts import MAX_COUNT_BYTES, CountsStatus, add_counts, decode_counts
+from raflora.common.reports.knowledge import FACT_COUNTS, Knowledge
 from raflora.common.reports.report import class_coverage, report_of
 from raflora.common.reports.sums import ANSWER_SCORES, Sums, add_sums
 from raflora.common.telemetry.metric_names import POOLED
@@ -53,6 +54,7 @@ class EvaluationClosed:
         """Close the open evaluation, pooling what it has received with the `totals` of its secure sum."""
         copies = () if state.open and state.open.quantity else copies_in(state)  # their other records differ
         clear = _weighted_scores(state) if state.is_scoring else [result.sums for result in _readable(state, copies)]
+        clear += [Knowledge.of(result.sums).sums for one, result in _evaluated(state) if _is_copy(one, result, copies)]
         sums = add_sums(_in_one_format([*clear, *(total.sums for total in totals)]))
         if secure and state.is_scoring and any(_score_size(total.sums) != _score_size(sums) for total in totals):
             secure = replace(secure, counted=())
@@ -146,6 +148,11 @@ def without_old_reports(history: Sequence[RoundRecord], best_round: int) -> tupl
         else record
         for record in history
     )
+
+
+def _is_copy(assignment: Assignment, result: Evaluation, copies: Sequence[str]) -> bool:
+    """Return whether a client has facts of its own, but another client's test records."""
+    return assignment.client_id in copies and FACT_COUNTS in result.sums
 
 
 def _weighted_scores(state: State) -> list[Sums]:

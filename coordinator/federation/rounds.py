@@ -10,6 +10,7 @@ from raflora.common.changes.references import MAX_PATCHES, Patch
 from raflora.common.recipe.skipping import covered_examples
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
+from raflora.common.reports.knowledge import Knowledge
 from raflora.common.reports.sums import Sums
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.claims import PrivacyClaim
@@ -340,6 +341,11 @@ class RoundRecord:
         summed = [result for _, _, result in self.evaluations if result.is_summed]
         has_no_counts = bool(summed) and all(result.counts_status != CountsStatus.SUMMED for result in summed)
         return has_no_counts or all(one.report_json for one in self.pooled)
+
+    @property
+    def knowledge(self) -> Knowledge:
+        """The sites' fact counts for this round's adapter."""
+        return Knowledge.of(self.sums)
 
     def pooled_of(self, *, is_central: bool) -> Pooled | None:
         """Return the pooled metrics of the evaluators or of the training clients, if any of them sent counts."""

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from math import fsum, isclose, isfinite, isnan, nan
 
+from raflora.common.reports.knowledge import Knowledge
 from raflora.coordinator.federation.rounds import Best, Evaluation, Pooled, RoundRecord
 from raflora.coordinator.federation.state import State, StoppingRules
 
@@ -111,6 +112,9 @@ def best_after(
 ) -> Best | None:
     """Return the best adapter after this round's evaluation. A NaN result changes nothing.
 
+    By default, the adapter that knows clearly more facts wins. Without a score, it leaves no best adapter, so the
+    latest one is the result.
+
     A tie goes to the adapter with the lower `tie_metric`, and otherwise to the earlier one. Winning a tie does not
     reset the early stopping patience. `history` holds the earlier rounds, and `initial` round 0.
 
@@ -122,6 +126,11 @@ def best_after(
     stopping = rules_in_force(stopping, best, record)
     value = counted_value(record, stopping)
     evaluations_since = 0
+    known = _knowledge_of(best, stopping, (initial, *history))
+    if record.knowledge.leads(known):
+        best = None
+    elif best is not None and known.leads(record.knowledge):
+        return replace(best, evaluations_since=best.evaluations_since + 1)
     if isnan(value):
         return best
     if best is not None and _has_other_records(record, best, stopping, (initial, *history)):
@@ -200,6 +209,12 @@ def reason_not_counted(record: RoundRecord, stopping: StoppingRules) -> str:
     names = sorted(_most_reported_names(counting))
     reported = ", ".join(names[:_SHOWN]) + (", ..." if len(names) > _SHOWN else "")
     return f"evaluation.metric {stopping.metric!r} was not among {reported or '(no metric at all)'}"
+
+
+def _knowledge_of(best: Best | None, stopping: StoppingRules, earlier: Sequence[RoundRecord | None]) -> Knowledge:
+    """Return the best adapter's fact counts, unless the operator has chosen what decides."""
+    found = (each.knowledge for each in earlier if each and best and each.number == best.round)
+    return next(found, Knowledge()) if stopping.second_metric else Knowledge()
 
 
 def _has_other_records(

@@ -42,7 +42,7 @@ from raflora.coordinator.incoming.updates import (
     UnmaskedUpdates,
 )
 from raflora.coordinator.initialization import CoordinatorContext
-from raflora.coordinator.manifest import transfers_changes
+from raflora.coordinator.manifest import counts_facts, transfers_changes
 from raflora.coordinator.moments_and_sketches.sketch_uploads import SketchUploads
 from raflora.coordinator.stores.object_store.delivery import Delivery
 from raflora.coordinator.stores.uploads import ChunkReceiver, Upload
@@ -84,6 +84,7 @@ class Intake:
         inspectors: Inspectors | None = None,
     ) -> None:
         limits = context.config.limits
+        self._counts_facts = counts_facts(context.config)
         self.ledger = UploadLedger(limits, organisation_of, context.engine.state, context.engine.now)
         self._inspectors = inspectors or Inspectors(
             InspectionLimits(limits.inspection_seconds, limits.inspection_memory_bytes)
@@ -274,7 +275,10 @@ class Intake:
     async def submit_evaluation(self, request: SubmitEvaluation, enrol_key: str) -> Outcome:
         """Validate and record an evaluation."""
         await self._known_member(request.client_id, enrol_key)
-        _check_numbers(request.client_id, request.evaluation.num_examples, request.evaluation.metrics)
+        evaluation = request.evaluation
+        has_only_facts = not (evaluation.num_examples or evaluation.metrics) and self._counts_facts
+        if not has_only_facts:
+            _check_numbers(request.client_id, evaluation.num_examples, evaluation.metrics)
         self.ledger.check_examples(request.client_id, request.evaluation.num_examples)
         return (await self._engine.submit(request)).outcome
 

@@ -69,7 +69,9 @@ def sum_reports(command: SumReports, context: CoordinatorContext) -> PublishSums
         counted = sorted(members.intersection(inputs.vectors))
     data = _summary(sums, counts, command.statistics_digest, context) if DATA_SUMMARY.name in sums else None
     secure = SecureSum("; ".join(filter(None, withheld)), tuple(counted), data)
-    return PublishSums(command.number, command.attempt, secure, tuple(one for one in totals if one.num_examples))
+    return PublishSums(
+        command.number, command.attempt, secure, tuple(one for one in totals if one.num_examples or one.sums)
+    )
 
 
 def _further_sums(sums: Sums, num_examples: int, *, is_noised: bool) -> Sums:

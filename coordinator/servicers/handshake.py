@@ -13,6 +13,7 @@ from raflora.common.reports.quantities import (
     CLASS_COUNTS,
     HEAD_STATISTICS,
     INPUT_MOMENTS,
+    KNOWN_FACTS,
     LOSS_SPREAD,
     QUANTITIES,
     Wording,
@@ -23,7 +24,7 @@ from raflora.common.tasks import CAUSAL_LM, task_spec
 from raflora.common.text import disclosure
 from raflora.common.version import PROTOCOL, software_version
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.manifest import scores_answers, sums_reports, trained_parts_of, uses_adapter_muon
+from raflora.coordinator.manifest import counts_facts, scores_answers, sums_reports, trained_parts_of, uses_adapter_muon
 from raflora.v1 import federation_pb2 as pb
 
 
@@ -74,6 +75,7 @@ def wanted_sums(config: CoordinatorConfig) -> list[str]:
     """Return the names of the quantities that this federation adds up, except those with a field of their own."""
     by_settings = {INPUT_MOMENTS: config.adapter.merges_by_moments, BASIS_SKETCH: config.adapter.has_data_bases}
     by_settings |= dict.fromkeys((ANSWER_SUMS, LOSS_SPREAD), scores_answers(config))
+    by_settings[KNOWN_FACTS] = counts_facts(config)
     possible = quantities_of(config.model.task, config.aggregation.protection)
     return [one.name for one in possible if by_settings.get(one, one.size)]
 

@@ -19,6 +19,7 @@ from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import SumRequest
 from raflora.common.recipe.cursor import RoundBlocks
+from raflora.common.reports.knowledge import Knowledge
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.population import SimulatedClient
@@ -101,10 +102,10 @@ class LocalUpdate:
 
 @dataclass(frozen=True)
 class EvaluationSet:
-    """A set of held-out examples."""
+    """A set of held-out examples, or the training examples whose facts are asked."""
 
-    split: Literal["validation", "test"]
-    indices: Indices | None = None  # into the training data, for validation; None: the whole test set
+    split: Literal["validation", "test", "facts"]
+    indices: Indices | None = None  # into the training data; None: the whole test set
 
 
 @dataclass(frozen=True)
@@ -116,6 +117,7 @@ class LocalEvaluation:
     num_examples: int
     tempered_losses: tuple[float, ...] = ()  # for a classifier (common/reports/calibration.py)
     metrics: Mapping[str, float] = field(default_factory=dict, kw_only=True)  # all that a worker would report
+    knowledge: Knowledge = field(default_factory=Knowledge, kw_only=True)  # all that the split "facts" gives
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from math import inf
+from math import inf, nan
 from typing import Any
 
 import numpy as np
@@ -19,7 +19,8 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.common.recipe.partial_training import TimeLimit
-from raflora.common.tasks import task_spec
+from raflora.common.reports.knowledge import Knowledge
+from raflora.common.tasks import CAUSAL_LM, task_spec
 from raflora.simulation.clients.local_work import (
     BaseChange,
     EvaluationSet,
@@ -35,11 +36,14 @@ from raflora.simulation.clients.local_work import (
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.data.prepare import PreparedExperiment
+from raflora.worker.data.facts import Dialogue
 from raflora.worker.data.loading import Example
+from raflora.worker.data.references import MAX_REFERENCES, AskedFact
 from raflora.worker.trainer.dp.sums import SUM_BATCH, Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.general_chat import general_chat
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, text_terms
+from raflora.worker.trainer.measuring.fact_check import check_facts
 from raflora.worker.trainer.measuring.head_statistics import collect_statistics
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
 from raflora.worker.trainer.moments_and_sketches.basis_sketch import collect_sketch
@@ -48,6 +52,8 @@ from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.replay.source import ReplaySource
 from raflora.worker.trainer.replay_step import Conversations
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
+from raflora.worker.trainer.tasks.language.asked_facts import asked_facts
+from raflora.worker.trainer.tasks.language.causal import pieces_of
 from raflora.worker.trainer.tasks.record_scores import linearized
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.time_limit import StopInTime
@@ -80,6 +86,7 @@ class TorchWork:
         self._last = TrainerCache()
         self._has_trained = False
         self._conversations: dict[tuple[str, bytes], Conversations] = {}  # by client and its examples
+        self._facts: dict[bytes, Sequence[AskedFact]] = {}  # by the examples that state them
         self._original: dict[str, torch.Tensor] = {}  # the original values of weights that a method has changed
 
     @property
@@ -184,6 +191,8 @@ class TorchWork:
         if examples.indices is not None:
             chosen = _Selection(chosen, examples.indices.tolist())
         write_adapter(self._model, adapter, scaling=scaling, remainder=remainder)
+        if examples.split == "facts":
+            return LocalEvaluation(nan, nan, len(chosen), knowledge=self._knowledge_of(examples))
         outcome = self._evaluate(chosen)
         spec = task_spec(self._model.task.name)
         score = (
@@ -234,6 +243,21 @@ class TorchWork:
             return evaluate(
                 self._model, examples, collator=collator, memory_batch=None, report=_ignore_progress, look=look
             )
+        except Diverged as error:
+            raise WorkDiverged(str(error)) from error
+
+    def _knowledge_of(self, examples: EvaluationSet) -> Knowledge:
+        """Ask the loaded adapter for the facts of these training examples."""
+        tokenizer = getattr(self._examples.collator, "tokenizer", None)
+        if self._model.task.name != CAUSAL_LM or examples.indices is None:
+            return Knowledge()
+        if (key := examples.indices.tobytes()) not in self._facts:
+            sample = [self._examples.train[number] for number in examples.indices[:MAX_REFERENCES].tolist()]
+            records = [Dialogue(pieces_of(each, tokenizer, skip_special_tokens=True)) for each in sample]
+            self._facts[key] = asked_facts(records, lambda number: [sample[number]], tokenizer)
+        pace = EvaluationOptions(None, _ignore_progress)
+        try:
+            return check_facts(self._model, self._facts[key], self._examples.collator, pace).knowledge
         except Diverged as error:
             raise WorkDiverged(str(error)) from error
 

@@ -28,7 +28,7 @@ def evaluation_rows(
     place = None
     for examples in sets:
         row = {"round": number, "split": examples.split, "rank": rank, **asdict(evaluate(examples))}
-        del row["metrics"]
+        del row["metrics"], row["knowledge"]
         losses = row.pop("tempered_losses")
         if losses and examples.split == "validation":
             place = TEMPERATURES.index(best_temperature(losses))

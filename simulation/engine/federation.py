@@ -10,7 +10,7 @@ import json
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from functools import cache, cached_property, lru_cache, reduce
+from functools import cache, cached_property, lru_cache, partial, reduce
 from math import inf
 from typing import Any
 
@@ -73,7 +73,7 @@ from raflora.coordinator.global_adapter.head_exchange import NoHead, publication
 from raflora.coordinator.global_adapter.merging import change_rule, finish_round
 from raflora.coordinator.global_adapter.noised_sums import after_head_sum, step_of, sum_request
 from raflora.coordinator.global_adapter.server_momentum import momentum_of
-from raflora.coordinator.manifest import Manifest, transfers_changes
+from raflora.coordinator.manifest import Manifest, counts_facts, transfers_changes
 from raflora.coordinator.moments_and_sketches.data_bases import mean_sketch, unmasked_sketch, with_bases
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import (
@@ -311,10 +311,16 @@ class _FederationDriver:
             got = for_rank(assignment.rank)
             self.ask(Claim(name, opened.kind, opened.number, opened.attempt, got.digest))
             token = self.checkpoint.state.last_lease_token
-            examples = EvaluationSet("validation", clients[name].validation)
             scaling = setup.manifest.scaling(assignment.rank)
-            found = setup.work.evaluate(got.adapter, examples, scaling=scaling, remainder=got.remainder)
-            evaluation = Evaluation(found.num_examples, {**found.metrics, LOSS: found.loss})
+            evaluate = partial(setup.work.evaluate, got.adapter, scaling=scaling, remainder=got.remainder)
+            evaluation = Evaluation(0)
+            if clients[name].validation.size:
+                found = evaluate(EvaluationSet("validation", clients[name].validation))
+                evaluation = Evaluation(found.num_examples, {**found.metrics, LOSS: found.loss})
+            if counts_facts(setup.manifest):
+                evaluation = replace(
+                    evaluation, sums=evaluate(EvaluationSet("facts", clients[name].train)).knowledge.sums
+                )
             self.ask(SubmitEvaluation(name, token, opened.number, opened.attempt, got.digest, evaluation))
 
     def _add_noised_sums(self, opened: OpenRound, callbacks: RoundCallbacks) -> None:

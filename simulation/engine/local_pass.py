@@ -1,12 +1,12 @@
 """A simulated client's execution of the worker's plan for a language model (personalization/local_pass/plan.py)."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil
 
 from raflora.common.lora.adapter import Adapter
-from raflora.common.telemetry.metric_names import TOKEN_ACCURACY
+from raflora.common.reports.knowledge import Knowledge
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.simulation.clients.local_work import EvaluationSet, ExampleScores, LocalTask, LocalWork, WorkDiverged
 from raflora.simulation.data.partition import Indices
@@ -15,10 +15,12 @@ from raflora.worker.agent.personalization.local_pass.candidates import MAX_SCORE
 from raflora.worker.agent.personalization.local_pass.plan import (
     FRACTIONS,
     Choice,
+    Evidence,
     SiteAdapter,
-    choose_by_loss,
+    choose,
     for_what_is_left,
     interpolated,
+    missed_share,
     untrained,
 )
 from raflora.worker.agent.personalization.local_pass.ranks import truncated
@@ -40,19 +42,19 @@ class SimulatedSite:
         """Return the choice and the candidates. These lack an adapter that is not needed or has diverged."""
         found = {Kept.TOGETHER: received}
         try:
-            losses = {0.0: self._losses(received)}
+            evidence = {0.0: self._evidence(received)}
             choice = Choice(Kept.TOGETHER)
             if (needed := self.for_what_is_left(received, own)) is not None:
                 update = self.train(received, needed)
-                losses = {each: self._losses(self.candidate(received, update, each)) for each in FRACTIONS}
-                choice = choose_by_loss(losses)
+                evidence |= {each: self._evidence(self.candidate(received, update, each)) for each in FRACTIONS if each}
+                choice = choose(evidence)
                 found[Kept.HOME] = self.candidate(received, update, choice.fraction)
         except WorkDiverged:
             return Choice(Kept.TOGETHER), found
         if alone is not None:
             with suppress(WorkDiverged):
                 baseline = self.train_alone(alone, received.rank)
-                choice = choose_by_loss(losses, self._losses(baseline)) if losses[0.0] else choice
+                choice = choose(evidence, replace(self._evidence(baseline), knowledge=Knowledge()))
                 found[Kept.ALONE] = baseline
         return choice, found
 
@@ -61,7 +63,7 @@ class SimulatedSite:
         train = self.client.train
         sample = EvaluationSet("validation", train[:: ceil(len(train) / MAX_SCORED_RECORDS)])
         found = self.work.evaluate(received.adapter, sample, scaling=self.scaling, remainder=received.remainder)
-        return for_what_is_left(stage, found.metrics[TOKEN_ACCURACY])
+        return for_what_is_left(stage, missed_share(self.knowledge(received), found.metrics))
 
     def train_alone(self, stage: Stage, global_rank: int) -> SiteAdapter:
         """Train from the base model. Raises WorkDiverged."""
@@ -76,8 +78,16 @@ class SimulatedSite:
         """Score each of these examples. Raises WorkDiverged."""
         return self.work.judge(candidate.adapter, examples, scaling=self.scaling, remainder=candidate.remainder)
 
-    def _losses(self, candidate: SiteAdapter) -> Sequence[float]:
-        return self.scores(candidate, self.client.validation).losses
+    def knowledge(self, candidate: SiteAdapter) -> Knowledge:
+        """Count the client's facts that a candidate knows. Raises WorkDiverged."""
+        facts = EvaluationSet("facts", self.client.train)
+        return self.work.evaluate(
+            candidate.adapter, facts, scaling=self.scaling, remainder=candidate.remainder
+        ).knowledge
+
+    def _evidence(self, candidate: SiteAdapter) -> Evidence:
+        found = self.scores(candidate, self.client.validation)
+        return Evidence(found.losses, found.outcomes.tolist(), self.knowledge(candidate))
 
     def train(self, start: SiteAdapter, stage: Stage) -> Adapter:
         """Run a stage, and return its update. Raises WorkDiverged."""

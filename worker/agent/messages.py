@@ -14,6 +14,7 @@ from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import SumRequest
 from raflora.common.recipe.defaults import new_defaults
 from raflora.common.reports.data_summary import DataSummary
+from raflora.common.reports.knowledge import FACT_COUNTS
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.reports.quantities import asked_sums
 from raflora.common.reports.sums import Sums
@@ -156,6 +157,7 @@ class HandshakeResult:
             has_reference=model.has_reference,
             has_noised_sums=self.protection is Protection.PRIVATE,
             computes_head=self.wants_statistics,
+            trains_all_facts=FACT_COUNTS in self.asked_sums and self.plans_rounds,
         )
 
 

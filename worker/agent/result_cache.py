@@ -26,7 +26,7 @@ _CHECKPOINTS = "checkpoint"
 # Settings that older releases lack. They are left out of the stamp when unset, so an upgrade causes no retraining.
 _NEWER_SETTINGS = frozenset(
     {"group_column", "ignore_columns", "image_range", "image_size", "keep_frozen", "one_hot", "skip_empty"}
-    | {"group_by", "keep_windows", "label_map", "opt_out"}
+    | {"group_by", "keep_windows", "label_map", "opt_out", "questions"}
     | {"groups_are_persons", "opt_out_may_match_nobody"}
 )
 _NEWER_COLUMNS = frozenset({"audio_column", "chosen_column", "rejected_column", "decimal_separator"})  # likewise

@@ -20,7 +20,7 @@ from raflora.worker.deidentification.private_folder import (
 )
 from raflora.worker.readers.reading import file_of
 from raflora.worker.split_rule import PENDING_FOLDER, PREPARED_FOLDER
-from raflora.worker.trainer_protocol import REPLAY_FILE
+from raflora.worker.trainer_protocol import FACTS_FILE, REPLAY_FILE
 
 PAGE_FILE = "comparison.html"
 MEASUREMENTS_FILE = "leakage.json"  # deleted as soon as it is read
@@ -28,7 +28,7 @@ EXPOSED_FILE = "exposed-records.json"  # quotes the passages that a leakage test
 RECITATION_FILE = "recitation.json"  # deleted as soon as it is read
 RECITED_FILE = "recited-identifiers.json"  # with the questions and the answers
 _PRIVATE_FOLDERS_FILE = "private-folders.json"  # those of `raflora deidentify` beside any data that this site has had
-_REPORTS = (PAGE_FILE, MEASUREMENTS_FILE, EXPOSED_FILE, RECITATION_FILE, RECITED_FILE, SITE_PAGE_FILE)
+_REPORTS = (PAGE_FILE, MEASUREMENTS_FILE, EXPOSED_FILE, RECITATION_FILE, RECITED_FILE, SITE_PAGE_FILE, FACTS_FILE)
 _COPIES = (PREPARED_FOLDER, PENDING_FOLDER, *_REPORTS, REPLAY_FILE)
 
 log = structlog.get_logger()

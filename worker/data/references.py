@@ -19,27 +19,48 @@ _NOT_HASHED = ("group_column", "image_column", "audio_column", "feature_column")
 
 
 @dataclass(frozen=True)
+class Probe:
+    """A training example up to the end of a fact."""
+
+    tokens: tuple[int, ...]
+    targets: tuple[int, ...]  # the places of the fact's tokens
+
+
+@dataclass(frozen=True)
+class AskedFact:
+    """A fact of the training records (facts.py), with the examples by which it is asked."""
+
+    where: str
+    sentence: str
+    probes: tuple[Probe, ...]
+
+
+@dataclass(frozen=True)
 class References:
-    """The training answers from which a baseline is chosen, and what identifies the test records."""
+    """The training answers from which a baseline is chosen, their facts, and what identifies the test records."""
 
     train: tuple[str, ...] = ()  # a random sample; empty unless the task writes answers
     test_digest: str = ""  # of the inputs and targets, in any order
     ordered_test_digest: str = ""  # a sample of the test records depends on their order
+    facts: tuple[AskedFact, ...] = ()  # of the same sample; only a causal language model has any
 
 
 def references_of(split: SiteSplit, preparation: Any, config: DataConfig) -> References:
     """Return the references of a split from which the opt-outs are removed."""
     answers = []
+    facts = ()
     if hasattr(preparation, "response"):
         random = Random(0)  # noqa: S311
-        for record in random.sample(split.train, min(MAX_REFERENCES, len(split.train))):
+        sample = random.sample(split.train, min(MAX_REFERENCES, len(split.train)))
+        facts = preparation.facts_of(sample) if hasattr(preparation, "facts_of") else ()
+        for record in sample:
             with suppress(DataError):  # plain text has no answer
                 earlier = random.choice([None, *earlier_answers_in(record.row, preparation)])
                 answers.append(earlier.reference if earlier else preparation.response(record.row))
     columns = {key: name for key, name in config if key.endswith("_column") and key not in _NOT_HASHED}
     digests = [_digest_of(record, columns) for record in split.test]
     unordered, ordered = (sha256(b"".join(each)).hexdigest() for each in (sorted(digests), digests))
-    return References(tuple(answers), unordered, ordered)
+    return References(tuple(answers), unordered, ordered, facts)
 
 
 def earlier_answers_in(row: Row, preparation: Any) -> Sequence[Any]:

@@ -70,9 +70,8 @@ def history_of(config: WorkerConfig, order: ModelOrder) -> tuple[SiteHistory, bo
     state_dir = config.state_dir if config.state_dir.is_dir() else None
     rule = read_rule(state_dir) if state_dir else SplitRule()
     has_budget = config.policy.privacy is not None and not config.evaluator
-    return SiteHistory(rule, state_dir, order.has_noised_sums), has_budget and (
-        order.has_noised_sums or not rule.is_legacy
-    )
+    history = SiteHistory(rule, state_dir, order.has_noised_sums, trains_all_facts=order.trains_all_facts)
+    return history, has_budget and (order.has_noised_sums or not rule.is_legacy)
 
 
 def open_records(config: WorkerConfig, order: ModelOrder, data: LocalData, *, may_write: bool) -> SiteRecords:

@@ -311,7 +311,7 @@ class Source:
     def _selection(self) -> Selection:
         config = self.config
         is_training = self.role is Role.TRAINING
-        others = (config.test if is_training else None, config.opt_out)
+        others = (config.test if is_training else None, config.opt_out, config.questions)
         return Selection(
             self.subset,
             others=tuple(file_of(Path(name).expanduser()) for name in others if name),

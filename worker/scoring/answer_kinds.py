@@ -5,9 +5,10 @@ from collections.abc import Hashable
 from enum import Enum, auto
 from functools import lru_cache
 
+from raflora.common.text.scripts import UNSPACED
 from raflora.worker.data.records.answers import comparable_text
 from raflora.worker.scoring.json_values import split_json
-from raflora.worker.scoring.word_overlap import UNSPACED, words_of
+from raflora.worker.scoring.word_overlap import words_of
 
 _SHORT_WORDS = 5
 _NAME_WORDS = 2  # in a list that ends like a sentence, longer items may be clauses

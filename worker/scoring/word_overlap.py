@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Sequence
 from functools import lru_cache
 
-# Thai, Lao, Burmese, Khmer, Japanese and Chinese have no spaces, so each character is a word.
-UNSPACED = re.compile(r"[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u9fff]")
+from raflora.common.text.scripts import UNSPACED
+
 _SIGN = re.compile(r"(?<![0-9a-z])-(?=\d)")
 _IN_NUMBER = re.compile(r"(?<=\d)([.,:/])(?=\d)")
 

@@ -156,7 +156,7 @@ def _key_of_copy(identifiers: SiteIdentifiers, sources: Sequence[Source], model_
         data.model_dump(),
         reading,
         of_split,
-        history.rule.reads_marks,
+        (history.rule.reads_marks, history.trains_all_facts),
         (identifiers.is_replacing, identifiers.has_budget),
         files,
     )

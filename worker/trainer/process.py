@@ -57,6 +57,7 @@ from raflora.worker.trainer.out_of_memory import MicroBatch, free_memory, is_out
 from raflora.worker.trainer.progress import Progress, SendAnswer, Stopped, memory_bytes
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import (
+    FACTS_FILE,
     GENERATION,
     MAX_LINE_BYTES,
     REFERENCE_FILE,
@@ -64,6 +65,7 @@ from raflora.worker.trainer_protocol import (
     TEST,
     Answer,
     AskIdentifiers,
+    CheckFacts,
     CheckRetention,
     Collect,
     Collected,
@@ -95,6 +97,7 @@ if TYPE_CHECKING:
     from raflora.worker.trainer.checkpoint_files import CheckpointFiles
     from raflora.worker.trainer.distributed.group import Group
     from raflora.worker.trainer.general_chat import GeneralChat
+    from raflora.worker.trainer.measuring.fact_check import Questions
     from raflora.worker.trainer.measuring.retention import RetentionCheck
     from raflora.worker.trainer.model.adapter import AdaptedModel
     from raflora.worker.trainer.probed_model import ProbedModel
@@ -131,6 +134,7 @@ class _Session:
     reference: dict[Evaluate, list[Any]] = field(default_factory=dict)  # its hooks on the model, by its location
     chat: "GeneralChat | None" = None  # as the site asks; None unless the base model is a chat model
     is_checked: bool = False  # the base model knows that format, so that its answers can be compared
+    questions: "Questions | None" = None
     replay_source: "ReplaySource | None" = None  # until it has written `replay`
     replay: "Conversations | None" = None
     checks: "dict[str, RetentionCheck]" = field(default_factory=dict)  # by the beginning of their prompts
@@ -226,6 +230,8 @@ class _Trainer:
                 return self._train(request)
             case Evaluate():
                 return self._evaluate(request)
+            case CheckFacts():
+                return self._check_facts(request)
             case Collect():
                 by_query = {"": self._collect, LEAKAGE: self._leakage}
                 return by_query.get(request.query, self._clipped_sum)(request)
@@ -346,6 +352,7 @@ class _Trainer:
         """Add a chat model's format, and its conversations if the federation uses replay."""
         from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
         from raflora.worker.trainer.general_chat import can_be_checked, site_chat  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.fact_check import site_questions  # noqa: PLC0415
         from raflora.worker.trainer.replay.source import ReplaySource, log_limits  # noqa: PLC0415
 
         config = session.config
@@ -353,7 +360,8 @@ class _Trainer:
         tokenizer = getattr(session.preparation, "tokenizer", None)
         chat = site_chat(session.model, tokenizer, data.preprocessing, config.data.system_message, data.prompt_defaults)
         is_checked = chat is not None and can_be_checked(session.model, tokenizer, base_folder)
-        session = replace(session, chat=chat, is_checked=is_checked)
+        questions = site_questions(config.data, session.model, session.preparation, chat)
+        session = replace(session, chat=chat, is_checked=is_checked, questions=questions)
         if not request.uses_replay or config.evaluator:
             return session
         log_limits(
@@ -806,6 +814,27 @@ class _Trainer:
         with nullcontext() if request.is_warm else adapters_off(model.live, with_saved=True):
             before, _ = answer_all()
         return Evaluated(sample.num_records, sums={ANSWER_SCORES: sample.total(before=before, after=after)})
+
+    def _check_facts(self, request: CheckFacts) -> Evaluated:
+        from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.evaluation import EvaluationOptions  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.fact_check import check_facts  # noqa: PLC0415
+
+        session = self._load_slice(request.given)
+        model = session.model
+        progress = Progress(self._say, "evaluating", self._stopping, model.device)
+        check = partial(check_facts, model, session.data.references.facts, session.preparation.collator)
+        found, _ = session.evaluating.fit(
+            self._synchronized(
+                lambda size: check(EvaluationOptions(size, progress, self._group or SINGLE_PROCESS), session.questions)
+            ),
+            batch_size=EvaluationOptions(session.config.batch_size, progress).batch,
+            doing="asking for facts",
+            device=str(model.device),
+        )
+        if self._is_first and (text := found.report(request.title)):
+            write_durably(session.config.state_dir / FACTS_FILE, text.encode(), mode=0o600)
+        return Evaluated(0, sums=found.knowledge.sums)
 
     def _check_retention(self, request: CheckRetention) -> Evaluated:
         from raflora.worker.trainer.general_chat import site_chat  # noqa: PLC0415

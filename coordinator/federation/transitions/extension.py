@@ -1,4 +1,4 @@
-"""When a run makes more passes because its held-out records are still improving (`rounds.max_passes`)."""
+"""When a run makes more passes because it still has something to learn (`rounds.max_passes`)."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

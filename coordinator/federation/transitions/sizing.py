@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from raflora.common.recipe.momentum import factor_without_momentum
-from raflora.common.recipe.run_length import USUAL_LEARNING_RATE, rate_in_short_run, repeats_per_pass
+from raflora.common.recipe.run_length import USUAL_LEARNING_RATE, USUAL_REPEATS, rate_in_short_run, repeats_per_pass
 from raflora.common.recipe.versions import FIRST
 from raflora.coordinator.federation.events import TrainingChanged
 from raflora.coordinator.federation.schedule import Change, Training
@@ -26,7 +26,8 @@ def sized(training: Training, rules: Rules, records: Sequence[int]) -> Training:
         factor = 1.0  # the operator has chosen the rate
     else:
         repeats = repeats_per_pass(records, planning.epoch_parts, training.batch_size)
-        factor = rate_in_short_run(most_passes(planning, training, records) * repeats * sum(records))
+        usual = replace(planning, max_passes=min(USUAL_REPEATS, planning.max_passes or 0.0))
+        factor = rate_in_short_run(most_passes(usual, training, records) * repeats * sum(records))
     return replace(training, learning_rate=factor * training.learning_rate, passes=passes, has_few_records=True)
 
 

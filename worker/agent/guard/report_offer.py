@@ -229,7 +229,7 @@ def _status_in(handshake: HandshakeResult, config: WorkerConfig, quantity: Quant
 
 
 def _status(config: WorkerConfig, quantity: Quantity, *, is_noised: bool = False) -> CountsStatus:
-    if config.evaluator and quantity.is_uploaded:
+    if config.evaluator and (quantity.is_uploaded or not quantity.counts_test_records):
         return CountsStatus.EVALUATOR
     if config.policy.privacy is not None and not is_noised:
         return CountsStatus.DIFFERENTIAL_PRIVACY

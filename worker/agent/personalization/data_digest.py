@@ -19,7 +19,7 @@ OPT_OUTS = "the list of opt-outs"
 # The digests stand for the files, and the other keys only choose test records, change words or save time.
 _NOT_COMPARED = {
     *("train", "opt_out", "opt_out_may_match_nobody", "test", "test_split", "holdout"),
-    *("groups_are_persons", "batch_by_length"),
+    *("groups_are_persons", "batch_by_length", "questions"),
 }
 
 

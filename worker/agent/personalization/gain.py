@@ -5,6 +5,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from raflora.common.reports.answer_scores import EXACT_MATCH, ROUGE_L
+from raflora.common.reports.knowledge import Knowledge
 from raflora.common.reports.retention import WARNING, Retention, count_text
 from raflora.worker.agent.personalization.data_digest import DataDigests, differs
 from raflora.worker.agent.personalization.messages import metric_name
@@ -53,6 +54,7 @@ class Gain:
     loss_give_or_take: float | None = None  # like `give_or_take`
     max_seconds: float = 0.0  # the time limit under which it was made; 0: none
     retention: Retention | None = None  # of a chat model that the site keeps
+    knowledge: Knowledge | None = None  # of that model, if the site has facts or questions
 
     def as_json(self) -> dict[str, Any]:
         """Return the fields, with null for scores that were not measured."""

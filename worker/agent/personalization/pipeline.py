@@ -19,6 +19,7 @@ from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import encode
 from raflora.common.lora.core_matrix import as_lora, from_lora
 from raflora.common.lora.remainder import Remainder
+from raflora.common.reports.knowledge import Knowledge
 from raflora.common.reports.retention import Retention
 from raflora.common.system.durable import write_durably
 from raflora.common.tasks import task_spec
@@ -373,6 +374,7 @@ def _read_gain(folder: Path, of: str) -> Gain | None:
         content["lacking_classes"] = tuple(content.get("lacking_classes", ()))
         content["models"] = tuple(ModelScore(**each) for each in content.get("models", ()))
         content["retention"] = Retention.from_json(content["retention"]) if "retention" in content else None
+        content["knowledge"] = Knowledge(**content["knowledge"]) if "knowledge" in content else None
         return Gain(kept=kept, personalization=personalization, **content) if of in ("", made_of) else None
     except (OSError, ValueError, KeyError, TypeError, AttributeError, InvalidRequest):
         return None

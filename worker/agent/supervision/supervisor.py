@@ -31,6 +31,7 @@ from raflora.worker.config import LaunchConfig, ScriptConfig
 from raflora.worker.trainer_protocol import (
     Answer,
     AskIdentifiers,
+    CheckFacts,
     CheckRetention,
     Collect,
     Collected,
@@ -126,7 +127,9 @@ class TrainerProcess:
         """Train one slice."""
         return await self._work(request, Trained, on_progress)
 
-    async def evaluate(self, request: Evaluate | ScoreAnswers | CheckRetention, on_progress: OnProgress) -> Evaluated:
+    async def evaluate(
+        self, request: Evaluate | ScoreAnswers | CheckFacts | CheckRetention, on_progress: OnProgress
+    ) -> Evaluated:
         """Evaluate one slice."""
         return await self._work(request, Evaluated, on_progress)
 

@@ -34,7 +34,7 @@ async def check_policy(site: TaskContext, protection: Protection) -> None:
         task,
         max_rank=terms.max_rank,
         num_examples=terms.num_examples,
-        num_test_examples=terms.num_test_examples,
+        num_test_examples=terms.num_examples if site.reports_only_facts else terms.num_test_examples,
         evaluates_only=site.worker.config.evaluator,
         core_rank=terms.global_rank if terms.trained_parts is TrainedParts.CORE else 0,
         protection=protection,

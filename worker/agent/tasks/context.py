@@ -13,6 +13,8 @@ from raflora.common.changes.references import ChangeTransfer
 from raflora.common.changes.replica import ReplicaLayout
 from raflora.common.lora.codec import Layout
 from raflora.common.recipe.partial_training import TimeLimit
+from raflora.common.reports.knowledge import FACT_COUNTS
+from raflora.common.reports.quantities import REQUESTED
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.system.durable import write_durably
 from raflora.worker.agent.context import JoinTerms, WorkerContext
@@ -63,6 +65,18 @@ class TaskContext:
         if (counts := self.terms.noised_counts) is None:
             return reported_examples(self.policy, num_evaluated)
         return reported_examples(self.policy, min(counts[1], self.task.evaluation.max_examples or counts[1]))
+
+    @property
+    def reports_facts(self) -> bool:
+        """Whether a round's evaluation includes the fact counts. So few records that the policy hides them have none."""
+        fewest = max(self.policy.min_class_records, self.policy.min_cell_size)
+        is_usual = self.task.evaluation.method not in REQUESTED
+        return is_usual and FACT_COUNTS in self.terms.sums and self.terms.num_examples >= fewest
+
+    @property
+    def reports_only_facts(self) -> bool:
+        """Whether the site has too few test records for an evaluation, but training records with facts to count."""
+        return self.reports_facts and self.terms.num_test_examples < self.policy.min_examples
 
     @property
     def has_cursor(self) -> bool:

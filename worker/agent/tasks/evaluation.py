@@ -7,6 +7,7 @@ from dataclasses import replace
 import structlog
 
 from raflora.common.reports.counts import CountLimits, CountsStatus, decode_counts
+from raflora.common.reports.knowledge import Knowledge
 from raflora.common.reports.quantities import CLASS_COUNTS
 from raflora.common.reports.vectors import counts_vector, metric_vectors, summary_vectors
 from raflora.worker.agent.guard.counts_release import counting_for, release_of, sums_to_send
@@ -17,7 +18,7 @@ from raflora.worker.agent.tasks.context import TaskContext, check_finite
 from raflora.worker.agent.tasks.evaluation_sample import within_time
 from raflora.worker.agent.tasks.kinds import Report, ReportKind
 from raflora.worker.agent.tasks.records_version import version_of
-from raflora.worker.trainer_protocol import Evaluated
+from raflora.worker.trainer_protocol import CheckFacts, Evaluated
 
 log = structlog.get_logger()
 
@@ -97,10 +98,19 @@ class SliceEvaluation(ReportKind):
             quantities=site.terms.sums,
         )
         async with site.trainer("evaluate", "evaluating") as trainer:
-            evaluated = await trainer.evaluate(await within_time(site, request, trainer), site.on_progress)
+            evaluated = Evaluated(0)
+            if not site.reports_only_facts:
+                evaluated = await trainer.evaluate(await within_time(site, request, trainer), site.on_progress)
+            if site.reports_facts:
+                check = CheckFacts(request, f"The global adapter of round {task.round}")
+                facts = await trainer.evaluate(check, site.on_progress)
+                evaluated = replace(evaluated, sums={**evaluated.sums, **facts.sums})
         await asyncio.to_thread(history.record_task, site.state_dir, site.as_received(request))
         check_finite(evaluated.metrics)
         site.worker.curve_logger.done(task, evaluated.metrics, {"examples": float(evaluated.num_examples)})
         site.worker.meter.done(task)
-        log.info("evaluated", round=task.round, **{name: round(value, 4) for name, value in evaluated.metrics.items()})
+        shown: dict[str, object] = {name: round(value, 4) for name, value in evaluated.metrics.items()}
+        if known := Knowledge.of(evaluated.sums).in_words("your"):
+            shown["adapter"] = known
+        log.info("evaluated", round=task.round, **shown)
         return evaluated

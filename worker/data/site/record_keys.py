@@ -12,6 +12,7 @@ import numpy as np
 from raflora.common.tasks import Input, Target, task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.data.columns.checks import CAUSAL_LM, ENTITIES, Table
+from raflora.worker.data.facts import Dialogue
 from raflora.worker.data.groups import persons_of
 from raflora.worker.data.hold_out import text_fingerprint
 from raflora.worker.data.progress import with_progress
@@ -22,6 +23,7 @@ from raflora.worker.data.records.conversations import (
     PlainText,
     format_of,
     read_main_columns,
+    read_record,
 )
 from raflora.worker.data.records.image_records import mark_images, record_format
 from raflora.worker.data.records.turns import ASSISTANT, turns_in
@@ -107,6 +109,21 @@ def _digests(row: Row, task: str, config: DataConfig) -> tuple[bytes, ...]:
 def text_digests(row: Row, config: DataConfig) -> tuple[bytes, bytes]:
     """Return the digests of a language model's input and of its answers. Raises DataError."""
     return _language_digests(row, config)[:2]
+
+
+def dialogue_of(record: KeyedRow, config: DataConfig) -> Dialogue:
+    """Return a language model's record as the search for facts reads it. Plain text has no answers."""
+    row = record.row
+    turns: Sequence[tuple[str, bool]] = ()
+    with suppress(DataError):  # it is reported when the record is prepared
+        match read_record(row, config, format_of(row, config)):
+            case Instruction(prompt, response):
+                turns = (prompt, False), (response, True)
+            case Conversation(messages):
+                turns = [(turn.content, turn.role == ASSISTANT and turn.is_target) for turn in messages]
+    personal = [value for value, _ in row.withheld]
+    names = [value for value, kind in row.withheld if kind == "name"]
+    return Dialogue(turns, row.where, record.person or max(names or personal, key=len, default=None), personal)
 
 
 def _language_digests(row: Row, config: DataConfig) -> tuple[bytes, bytes, bytes]:

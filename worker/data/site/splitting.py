@@ -26,6 +26,7 @@ class SiteHistory:
     state_dir: Path | None = None  # None: the data belongs to no worker, so no record is known to be trained on
     has_test_budget: bool = True  # with a budget: whether the test split has one of its own, as in a private federation
     keeps_holdout: bool = False  # as in the trainer's Load request
+    trains_all_facts: bool = False  # as in its ModelOrder
 
 
 @dataclass(frozen=True)
@@ -74,6 +75,8 @@ def split_records(
     used = UsedRecords(rule, history.state_dir)
     if not rule.is_legacy and not used:
         rule = stable_split.first_rule(rule, sides[0], config, has_budget=has_budget)
+        if history.trains_all_facts and not has_budget:
+            rule = stable_split.sparing_facts(rule, sides[0], config)
     is_same_file = [row.where for row in train.rows] == [row.where for row in test.rows]
     if is_same_file and not (has_budget and history.has_test_budget):
         return SiteSplit(*sides, rule, _digest_of(sides), is_same_file=True)

@@ -15,6 +15,7 @@ from typing import TypeAlias
 import structlog
 
 from raflora.worker.config import DataConfig
+from raflora.worker.data.site.lone_facts import MAX_RECORDS, spare_places
 from raflora.worker.data.site.record_keys import KeyedRow
 from raflora.worker.data.site.used_records import UsedRecords
 from raflora.worker.readers.rows import DataError
@@ -49,6 +50,19 @@ def first_rule(rule: SplitRule, records: Sequence[KeyedRow], config: DataConfig,
     return replace(rule, also_held=tuple(place for place in first if place >= config.holdout))
 
 
+def sparing_facts(rule: SplitRule, records: Sequence[KeyedRow], config: DataConfig) -> SplitRule:
+    """Return a small site's first rule such that it holds out no record that alone teaches a fact.
+
+    A site that has chosen its `data.holdout` gets that share.
+    """
+    if config.test is not None or config.holdout != DataConfig().holdout or len(records) >= MAX_RECORDS:
+        return rule
+    places = [_place(one, rule) for one in records]
+    held = sorted({_place(one, rule) for one in hold_out(records, config, rule)[1]})
+    spare = spare_places(records, places, held, config)
+    return rule if list(spare) == held else replace(rule, max_holdout=0.0, also_held=spare)
+
+
 def hold_out(records: Sequence[KeyedRow], config: DataConfig, rule: SplitRule) -> Sides:
     """Return the records on each side of the hash."""
     share = min(max(config.holdout, rule.min_holdout), rule.max_holdout)
@@ -81,7 +95,7 @@ def check_sides(sides: Sides, config: DataConfig) -> None:
 def without_overlap(sides: Sides, rule: SplitRule, *, has_budget: bool) -> Sides:
     """Leave out the records of a test file that the training file has too. Raises DataError.
 
-    With a budget, all records of a person in both files leave the test split. Copies are never left out then,
+    All records of a person in both files leave the test split. With a budget, copies are never left out,
     because one training record would remove any number of them.
     """
     train, test = sides
@@ -91,10 +105,10 @@ def without_overlap(sides: Sides, rule: SplitRule, *, has_budget: bool) -> Sides
     def is_copy(record: KeyedRow) -> bool:
         return record.content(with_answers=rule.with_answers) in contents and bool(record.given)
 
+    kept = [one for one in test if one.person is None or one.person not in persons]
     if not has_budget:
-        kept = [one for one in test if not is_copy(one)]
+        kept = [one for one in kept if not is_copy(one)]
     else:
-        kept = [one for one in test if one.person is None or one.person not in persons]
         copies = list(filter(is_copy, kept))
         has_other_ids = 2 * len(_contents(copies, rule)) > len(kept)  # persons share only a few common texts
         if refused := [one for one in copies if has_other_ids or one.person is None]:

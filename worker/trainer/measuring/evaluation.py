@@ -245,7 +245,9 @@ def losses_by_record(
         look=seen.append,
     )
     losses, right = (tuple(_per_token(seen[0], column, records).tolist()) for column in (0, 1))
-    return Evaluated(len(records), outcomes=right, metric="token_accuracy", losses=losses)
+    wrong = np.asarray(seen[0].label_ids) - np.asarray(seen[0].predictions)[:, 1]
+    whole = tuple(float(count == 0) for count in _by_record(wrong, records).tolist())
+    return Evaluated(len(records), outcomes=right, metric="token_accuracy", losses=losses, right_answers=whole)
 
 
 def _per_token(prediction: EvalPrediction, column: int, items: Sequence[Sequence[int]]) -> Numbers:

@@ -12,10 +12,11 @@ from raflora.worker.scoring.grading import score
 from raflora.worker.scoring.totals import constant_total, metric_for
 from raflora.worker.trainer.measuring.answer_scoring import Questionnaire
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, losses_by_record
+from raflora.worker.trainer.measuring.fact_check import check_facts
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.subsets import subset_of
 from raflora.worker.trainer.training import evaluate
-from raflora.worker.trainer_protocol import TEST, TRAINED, UNDIVIDED, UNFINISHED, VALIDATION, Evaluate, Evaluated
+from raflora.worker.trainer_protocol import FACTS, TEST, TRAINED, UNDIVIDED, UNFINISHED, VALIDATION, Evaluate, Evaluated
 
 _VALIDATION_SHARE = 1 / 3
 _Record = list[int]  # the indices of its examples
@@ -24,6 +25,9 @@ _Record = list[int]  # the indices of its examples
 def held_out_scores(request: Evaluate, model: AdaptedModel, tests: TestData, pace: EvaluationOptions) -> Evaluated:
     """Return the losses of the request's part. Test records are also answered, unless they are plain text."""
     data = tests.data
+    facts = data.references.facts
+    if request.part == FACTS or (request.part == TRAINED and facts):
+        return Evaluated(len(facts), sums=check_facts(model, facts, tests.preparation.collator, pace).knowledge.sums)
     if request.part == TRAINED:
         return _on_training_examples(model, tests, request.plan.max_examples, pace)
     validation, test = divided(data, tests.seed)

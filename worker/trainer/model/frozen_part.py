@@ -156,8 +156,10 @@ class CachedActivationCollator:
         _CacheHooks(model, skip_padding=skip_padding)
 
     def __call__(self, examples: list[Any]) -> dict[str, Any]:
-        """Return the task's batch with the cached activations added."""
+        """Return the task's batch with the cached activations added, unless its examples are not the site's records."""
         batch = self._collator([{key: one[key] for key in one if key != RECORD} for one in examples])
+        if RECORD not in examples[0]:
+            return batch
         states = [self._kept[one[RECORD]] for one in examples]
         mask = batch.get("attention_mask")
         if mask is None:

@@ -4,7 +4,7 @@ The agent, the simulation and the benchmarks execute this plan. docs/decisions/0
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from math import ceil, inf
 from typing import Self
 
@@ -14,17 +14,19 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors, in
 from raflora.common.lora.core_matrix import directions_of, name_of_core, strengths_of, with_remainder
 from raflora.common.lora.remainder import Remainder
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.reports.knowledge import Knowledge
 from raflora.common.system.blas import single_threaded_blas
+from raflora.common.telemetry.metric_names import WHOLE_ANSWERS
 from raflora.worker.agent.personalization.recipe import Stage, single_run
-from raflora.worker.agent.personalization.selection import MIN_CLEAR_VALUES, mean_difference, share
+from raflora.worker.agent.personalization.selection import MIN_CLEAR_VALUES, difference, mean_difference
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 
 # Of the way from the global adapter to the end of the pass. The last quarter hardly helps the site's own records, and
 # the further it goes, the more the adapter forgets of the other sites' records.
 FRACTIONS = (0.0, 0.5, 0.75)
 USUAL_FRACTION = 0.5
-_LEARNED = 0.02  # with this share of wrong tokens, a pass gains less than it destroys of the other sites' facts
-_UNLEARNED = 0.1  # from this share on, it takes the rounds' whole learning rate
+_LEARNED = 0.1  # with this share of missed facts, a pass gains less than it destroys of the other sites' facts
+_UNLEARNED = 0.3  # from this share on, it takes the rounds' whole learning rate
 _MIN_STEPS = 128  # a small site has had little weight in the global adapter, and needs more than one short pass
 _MAX_PASSES = 2
 _LONG_BASELINE = 400  # steps; beyond these, its rate grows with them, because Muon's step shrinks with their root
@@ -71,6 +73,25 @@ class Choice:
     fraction: float = USUAL_FRACTION  # that of the personalized adapter, even if another one is kept
 
 
+@dataclass(frozen=True)
+class Evidence:
+    """What is known of one candidate: each held-out record's loss and score, and its facts."""
+
+    losses: Sequence[float] = ()
+    right: Sequence[float] = ()
+    knowledge: Knowledge = field(default_factory=Knowledge)
+
+    def beats(self, other: "Evidence") -> bool:
+        """Compare by right answers, then by known facts, and by the loss only where these cannot tell."""
+        if self.right and abs((lead := difference(self.right, than=other.right)).mean) > lead.standard_error:
+            return lead.mean > 0
+        if self.knowledge.leads(other.knowledge) or other.knowledge.leads(self.knowledge):
+            return self.knowledge.leads(other.knowledge)
+        return (
+            bool(self.losses) and (lead := mean_difference(other.losses, than=self.losses)).mean > 0 and lead.is_clear
+        )
+
+
 def plan_for(rounds: Sequence[TrainingPlan], num_examples: int, max_pass_steps: float = inf) -> LocalPlan:
     """Return the plan after these rounds, which have their numbers of steps and no skew factor."""
     rate = max(plan.learning_rate for plan in rounds)
@@ -82,12 +103,17 @@ def plan_for(rounds: Sequence[TrainingPlan], num_examples: int, max_pass_steps: 
     return LocalPlan(own=single_run(task, rate, steps), alone=single_run(task, factor * rate, alone))
 
 
-def for_what_is_left(stage: Stage, token_accuracy: float) -> Stage | None:
-    """Return the pass of a site on whose training records the global adapter is so accurate, or None if it needs none.
+def missed_share(knowledge: Knowledge, metrics: Mapping[str, float]) -> float:
+    """Return the share of a site's facts that an adapter misses or, without facts, of its training answers."""
+    return knowledge.missed if knowledge.num_facts else 1 - metrics[WHOLE_ANSWERS]
+
+
+def for_what_is_left(stage: Stage, missed: float) -> Stage | None:
+    """Return the pass of a site of whose records the global adapter misses this share, or None if it needs none.
 
     Muon's steps are as long on records that are already fitted, and then only disturb what the adapter knows.
     """
-    share_of_rate = round(min(1.0, (1 - token_accuracy - _LEARNED) / (_UNLEARNED - _LEARNED)), 1)
+    share_of_rate = round(min(1.0, (missed - _LEARNED) / (_UNLEARNED - _LEARNED)), 1)
     if share_of_rate <= 0:
         return None
     return replace(stage, plan=replace(stage.plan, learning_rate=share_of_rate * stage.plan.learning_rate))
@@ -127,40 +153,25 @@ def interpolated(start: SiteAdapter, update: Adapter, fraction: float) -> SiteAd
     return SiteAdapter(Adapter(modules, tensors), frozen)
 
 
-def choose_by_loss(losses: Mapping[float, Sequence[float]], alone: Sequence[float] = ()) -> Choice:
-    """Choose by each validation record's loss at each of FRACTIONS.
+def choose(candidates: Mapping[float, Evidence], alone: Evidence | None = None) -> Choice:
+    """Choose among the adapters at FRACTIONS, or only the global one if the pass has diverged or was not needed.
 
-    These records are few, and do not show what an adapter forgets. So a site leaves the usual fraction only for one
-    that is clearly better, and the same holds for the local-only adapter.
+    The validation records are few, and do not show what an adapter forgets. So a site leaves the usual fraction only
+    for one that is clearly better, and the same holds for the local-only adapter.
     """
-    if not any(losses.values()):
-        return Choice(Kept.HOME, USUAL_FRACTION)
-    ranked = sorted(_with_evidence(losses), key=lambda fraction: share(losses[fraction]))
-    personalized = next(filter(None, ranked), USUAL_FRACTION)
-    if alone and _is_clearly_lower(alone, than=losses[ranked[0]]):
-        return Choice(Kept.ALONE, personalized)
-    return Choice(Kept.HOME if ranked[0] else Kept.TOGETHER, personalized)
+    best = USUAL_FRACTION if USUAL_FRACTION in candidates else 0.0
+    for fraction, evidence in candidates.items():
+        best = fraction if evidence.beats(candidates[best]) else best
+    if alone and alone.beats(candidates[best]):
+        return Choice(Kept.ALONE, best or USUAL_FRACTION)
+    return Choice(Kept.HOME if best else Kept.TOGETHER, best or USUAL_FRACTION)
 
 
-def reconsidered(choice: Choice, num_validation: int, test_losses: Mapping[str, Sequence[float]]) -> Choice:
+def reconsidered(choice: Choice, num_validation: int, tested: Mapping[str, Evidence]) -> Choice:
     """Keep a baseline that is clearly better on the test records, if the validation records are too few to show it."""
-    if num_validation >= MIN_CLEAR_VALUES or Kept.ALONE not in test_losses:
+    if num_validation >= MIN_CLEAR_VALUES or Kept.ALONE not in tested:
         return choice
-    is_better = _is_clearly_lower(test_losses[Kept.ALONE], than=test_losses[choice.kept])
-    return replace(choice, kept=Kept.ALONE) if is_better else choice
-
-
-def _is_clearly_lower(losses: Sequence[float], *, than: Sequence[float]) -> bool:
-    lead = mean_difference(than, than=losses)
-    return lead.mean > 0 and lead.is_clear
-
-
-def _with_evidence(losses: Mapping[float, Sequence[float]]) -> list[float]:
-    """Return the usual fraction, and those that clearly lead it. A diverged pass leaves only the global adapter."""
-    if USUAL_FRACTION not in losses:
-        return list(losses)
-    usual = losses[USUAL_FRACTION]
-    return [USUAL_FRACTION, *(fraction for fraction, own in losses.items() if _is_clearly_lower(own, than=usual))]
+    return replace(choice, kept=Kept.ALONE) if tested[Kept.ALONE].beats(tested[choice.kept]) else choice
 
 
 def _with_core(name: str, own: Factors, rest: Factors, core: Array) -> Factors:

@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from raflora.common.reports.knowledge import Knowledge
 from raflora.common.telemetry.metric_names import CHANCE
 from raflora.common.text.durations import approximate_duration
 from raflora.worker.agent.personalization.gain import TITLES, Gain, ModelScore, score_text, score_title
@@ -18,11 +19,11 @@ from raflora.worker.agent.personalization.selection import (
     too_few_to_compare,
 )
 from raflora.worker.agent.personalization.selection import Adapter as Kept
-from raflora.worker.trainer_protocol import UNFINISHED, Evaluated
+from raflora.worker.trainer_protocol import FACTS_FILE, UNFINISHED, Evaluated
 
 _LIMIT = "max_personalization_seconds"
 SHORTENED = f"The local pass took only {{}} of its {{}} steps, because of {_LIMIT}."
-NOTHING_LEFT = "The global adapter gets {:.1%} of your training answers' tokens right, so it needs no local pass."
+NOTHING_LEFT = "The global adapter gets {:.0%} of your {} right, so it needs no local pass."
 RAISED_RANK = "Without a limit, it trains rank {} if that fits, which can take longer than the rank of the rounds."
 NO_MEMORY = "Rank {} does not fit in memory, so the local pass trains rank {}."
 LOWER_RANK = "The local pass trained only rank {} of {}."
@@ -88,6 +89,18 @@ def gain_of(choice: Choice, scores: Mapping[str, Evaluated], num_held_out: int, 
         give_or_take=min(1.0, _score_lead(joined, alone).give_or_take),
         loss_give_or_take=mean_difference(joined.losses, than=alone.losses).give_or_take,
     )
+
+
+def with_knowledge(gain: Gain, knowledge: Knowledge) -> Gain:
+    """Begin the result with what the site's model knows, if anything was counted."""
+    if not (known := knowledge.in_words("your")):
+        return gain
+    words = [f"Your model {known}."]
+    if knowledge.lacks_facts or knowledge.fails_questions:
+        words.append("That is too few to rely on its answers.")
+    if knowledge.num_known < knowledge.num_facts or knowledge.num_right < knowledge.num_questions:
+        words.append(f"`{FACTS_FILE}` in the state folder lists what it gets wrong.")
+    return replace(gain, sentence=" ".join([*words, gain.sentence]), knowledge=knowledge)
 
 
 def _row(name: str, found: Evaluated) -> ModelScore:

@@ -4,7 +4,6 @@ A site without a model gets the best adapter so far at once, so it can use that 
 """
 
 import asyncio
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from math import inf
@@ -12,7 +11,7 @@ from pathlib import Path
 
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter
-from raflora.common.telemetry.metric_names import TOKEN_ACCURACY
+from raflora.common.reports.knowledge import Knowledge
 from raflora.worker.agent.final_adapter import read_result
 from raflora.worker.agent.personalization.answer_page import write_compared_answers
 from raflora.worker.agent.personalization.context import PersonalizationContext
@@ -26,10 +25,12 @@ from raflora.worker.agent.personalization.local_pass.candidates import Candidate
 from raflora.worker.agent.personalization.local_pass.plan import (
     FRACTIONS,
     Choice,
+    Evidence,
     SiteAdapter,
-    choose_by_loss,
+    choose,
     for_what_is_left,
     interpolated,
+    missed_share,
     plan_for,
     reconsidered,
     untrained,
@@ -43,7 +44,7 @@ from raflora.worker.agent.profiling.measurement import FILE_NAME as PROBE_FILE
 from raflora.worker.agent.profiling.measurement import read_probe
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.config import WorkerConfig
-from raflora.worker.trainer_protocol import TEST, TRAINED, UNDIVIDED, VALIDATION, Evaluate, Evaluated
+from raflora.worker.trainer_protocol import FACTS, TEST, TRAINED, UNDIVIDED, VALIDATION, CheckFacts, Evaluate, Evaluated
 
 _PHASE = "training on at home"  # a released log event
 _NO_SPEED = "This site has trained no round, so its speed is unknown, and max_personalization_seconds cannot apply."
@@ -66,7 +67,7 @@ class LocalPass:
         self._progress = ProgressReporter(context.config.state_dir, context.seconds_per_step)
         self._compares = context.loaded.num_test_examples > too_few_to_compare(has_local_pass=True)
         self._located: dict[str, Evaluate] = {Kept.TOGETHER: received}
-        self._losses: dict[float, Sequence[float]] = {}
+        self._evidence: dict[float, Evidence] = {}
         self._notes: list[str] = []
 
     async def run(self) -> Gain:
@@ -108,9 +109,11 @@ class LocalPass:
             for name, located in self._located.items():
                 self._progress.answer(f"Scoring model {len(scores) + 1} of {len(self._located)} on the test records.")
                 scores[name] = await score_part(self._context, located, TEST)
-            choice = reconsidered(choice, len(self._losses[0.0]), {name: each.losses for name, each in scores.items()})
+            tested = {name: Evidence(each.losses, each.outcomes) for name, each in scores.items()}
+            choice = reconsidered(choice, len(self._evidence[0.0].losses), tested)
         choice = Choice(self._model.kept) if self._model else choice
         gain = report.gain_of(choice, scores, self._context.loaded.num_test_examples, self._notes)
+        gain = report.with_knowledge(gain, await self._knowledge_of(choice.kept))
         if self._model:
             return gain
         await asyncio.to_thread(self._export, choice.kept, gain.sentence)
@@ -146,28 +149,30 @@ class LocalPass:
         has_new_records = not past.plans or has_changed_after(self._context.work, past.last_round)
         if has_new_records or self._candidates.is_trained(Kept.HOME, stage):
             return stage
-        accuracy = (await score_part(self._context, self._received, TRAINED)).metrics[TOKEN_ACCURACY]
-        if (needed := for_what_is_left(stage, accuracy)) is None:
+        found = await score_part(self._context, self._received, TRAINED)
+        missed = missed_share(Knowledge.of(found.sums), found.metrics)
+        if (needed := for_what_is_left(stage, missed)) is None:
             self._notes = [
-                report.NOTHING_LEFT.format(accuracy),
+                report.NOTHING_LEFT.format(1 - missed, "facts" if found.sums else "training answers"),
                 *(note for note in self._notes if note == report.NO_TIME),
             ]
         return needed
 
     async def _keep_global_adapter(self) -> Choice:
-        self._losses = {0.0: await self._validation_losses(self._received) if self._compares else ()}
+        self._evidence = {0.0: await self._on_validation(self._received)}
         return Choice(Kept.TOGETHER)
 
     async def _personalize(self, stage: Stage) -> Choice:
         try:
             start, update = await self._train_highest_rank(stage)
-            for fraction in FRACTIONS if self._context.loaded.num_test_examples else ():
+            for fraction in FRACTIONS:
                 located = await self._store(Kept.HOME, start, update, fraction) if fraction else self._received
-                self._losses[fraction] = await self._validation_losses(located)
+                facts = Knowledge.of((await score_part(self._context, located, FACTS)).sums)
+                self._evidence[fraction] = replace(await self._on_validation(located), knowledge=facts)
         except TaskFailed as error:
             self._drop_diverged(Kept.HOME, error)
             return await self._keep_global_adapter()
-        choice = choose_by_loss(self._losses)
+        choice = choose(self._evidence)
         await self._store(Kept.HOME, start, update, choice.fraction)
         return choice
 
@@ -208,7 +213,7 @@ class LocalPass:
             return choice
         try:
             update = await self._train(Kept.ALONE, start, stage, "training alone, to compare")
-            losses = await self._validation_losses(await self._store(Kept.ALONE, start, update, 1.0))
+            alone = await self._on_validation(await self._store(Kept.ALONE, start, update, 1.0))
         except TaskFailed as error:
             self._drop_diverged(Kept.ALONE, error)
             return choice
@@ -216,7 +221,7 @@ class LocalPass:
             self._notes.append(report.FEWER_PASSES)
         if self._context.past.federation.is_warm:
             self._notes.append(report.WARM_START)
-        return choose_by_loss(self._losses, losses)
+        return choose(self._evidence, alone)
 
     async def _train(self, name: Kept, start: SiteAdapter, stage: Stage, phase: str) -> Adapter:
         if not self._candidates.is_trained(name, stage):
@@ -236,8 +241,17 @@ class LocalPass:
         self._located[name] = await self._candidates.store(name, candidate)
         return self._located[name]
 
-    async def _validation_losses(self, located: Evaluate) -> Sequence[float]:
-        return (await score_part(self._context, located, VALIDATION if self._compares else UNDIVIDED)).losses
+    async def _on_validation(self, located: Evaluate) -> Evidence:
+        if not self._context.loaded.num_test_examples:
+            return Evidence()
+        found = await score_part(self._context, located, VALIDATION if self._compares else UNDIVIDED)
+        return Evidence(found.losses, found.right_answers)
+
+    async def _knowledge_of(self, kept: Kept) -> Knowledge:
+        trainer = self._context.trainer
+        async with trainer.turn("home"):
+            found = await trainer.evaluate(CheckFacts(self._located[kept], "Your model"), lambda _: None)
+        return Knowledge.of(found.sums)
 
     def _export(self, kept: Kept, sentence: str) -> None:
         context = self._context

@@ -47,13 +47,15 @@ from raflora.worker.data.records.conversations import (
 )
 from raflora.worker.data.records.prompt_defaults import PromptTally
 from raflora.worker.data.records.turns import THINKING
-from raflora.worker.data.site.record_keys import text_digests
+from raflora.worker.data.references import AskedFact
+from raflora.worker.data.site.record_keys import KeyedRow, dialogue_of, text_digests
 from raflora.worker.data.site.summary import TextLengths
 from raflora.worker.prompting import PromptDefaults
 from raflora.worker.readers.documents import is_document
 from raflora.worker.readers.rows import DataError, Row, by_file
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
+from raflora.worker.trainer.tasks.language.asked_facts import asked_facts
 from raflora.worker.trainer.tasks.language.chat_templates import printed_date
 from raflora.worker.trainer.tasks.language.earlier_answers import EarlierAnswer, earlier_answers
 from raflora.worker.trainer.tasks.language.language_trainer import (
@@ -171,9 +173,7 @@ class LanguagePreparation:
 
     def shown(self, example: Example) -> tuple[tuple[str, bool], ...]:
         """Return an example's text in pieces, each with whether it is trained."""
-        pairs = zip(example["input_ids"], example["labels"], strict=True)
-        runs = groupby(pairs, key=lambda pair: bool(pair[1] != IGNORE_INDEX))
-        return tuple((self.tokenizer.decode([token for token, _ in run]), is_trained) for is_trained, run in runs)
+        return pieces_of(example, self.tokenizer)
 
     def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
         """Return a fingerprint of each record's question, or of its whole text."""
@@ -302,6 +302,15 @@ class LanguagePreparation:
         """Return the record's other trained answers. Raises DataError."""
         return earlier_answers(self._tokens, self._prompted_record(row), row.where)
 
+    def facts_of(self, records: Sequence[KeyedRow]) -> tuple[AskedFact, ...]:
+        """Return the facts that these training records state."""
+
+        def examples_of(number: int) -> list[Example]:
+            row = records[number].row
+            return self._truncate(self._tokenize(row, format_of(row, self._config)))
+
+        return asked_facts([dialogue_of(each, self._config) for each in records], examples_of, self.tokenizer)
+
     def answer(self, row: Row, text: str) -> Sequence[int]:  # noqa: ARG002 # another format may need it
         """Tokenize `text` as an answer, without an end-of-sequence token."""
         return self._tokens.of_answer(text)
@@ -354,6 +363,13 @@ class LanguagePreparation:
         if isinstance(record, PlainText):
             raise DataError(f"{row.where}: plain text has no prompt; prompt and response, or messages, are expected")
         return record
+
+
+def pieces_of(example: Example, tokenizer: Any, **options: bool) -> tuple[tuple[str, bool], ...]:
+    """Decode an example in pieces, each with whether it is trained."""
+    pairs = zip(example["input_ids"], example["labels"], strict=True)
+    runs = groupby(pairs, key=lambda pair: bool(pair[1] != IGNORE_INDEX))
+    return tuple((tokenizer.decode([token for token, _ in run], **options), is_trained) for is_trained, run in runs)
 
 
 def _has_target(labels: Sequence[int]) -> bool:

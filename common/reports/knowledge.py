@@ -1,0 +1,60 @@
+"""How many of the facts in the sites' records a model knows, and how many of their own questions it answers.
+
+worker/data/facts.py says what a fact is. Standard library only, since the state machine decides by these counts.
+"""
+
+from dataclasses import astuple, dataclass
+from typing import Self
+
+from raflora.common.reports.sums import Sums
+
+FACT_COUNTS = "fact_counts"  # the quantity
+_ENOUGH = 0.8  # of the facts or questions; with fewer, a model is not reported as a success
+_NOISE = 0.02  # of the facts; so many come and go from one round to the next
+
+
+@dataclass(frozen=True)
+class Knowledge:
+    """The counts of one site, or their sum over the sites."""
+
+    num_facts: int = 0
+    num_known: int = 0
+    num_questions: int = 0  # of `data.questions`
+    num_right: int = 0
+
+    @classmethod
+    def of(cls, sums: Sums) -> Self:
+        """Return the counts among an evaluation's sums. Without them, there are no facts and no questions."""
+        facts, known, questions, right = map(round, sums.get(FACT_COUNTS, astuple(cls())))
+        return cls(facts, min(known, facts), questions, min(right, questions))
+
+    @property
+    def sums(self) -> Sums:
+        """The counts as a quantity."""
+        return {FACT_COUNTS: tuple(map(float, astuple(self)))}
+
+    @property
+    def missed(self) -> float:
+        """The share of the facts that the model does not know, or NaN if there are none."""
+        return 1 - self.num_known / self.num_facts if self.num_facts else float("nan")
+
+    @property
+    def lacks_facts(self) -> bool:
+        """Whether the model knows too few of the facts to be called a success."""
+        return self.num_known < _ENOUGH * self.num_facts
+
+    @property
+    def fails_questions(self) -> bool:
+        """Whether it answers too few of the questions right."""
+        return self.num_right < _ENOUGH * self.num_questions
+
+    def leads(self, other: "Knowledge") -> bool:
+        """Return whether this model knows clearly more of the same facts."""
+        is_same = self.num_facts == other.num_facts
+        return is_same and self.num_known - other.num_known > max(1, _NOISE * self.num_facts)
+
+    def in_words(self, whose: str) -> str:
+        """Return a clause such as "knows 12 of your 45 facts", or "" if nothing was counted."""
+        facts = f"knows {self.num_known:,} of {whose} {self.num_facts:,} facts" if self.num_facts else ""
+        questions = f"answers {self.num_right:,} of {whose} {self.num_questions:,} questions right"
+        return " and ".join(filter(None, (facts, questions * bool(self.num_questions))))

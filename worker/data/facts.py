@@ -1,0 +1,154 @@
+"""The facts that a site's answers state, found from the texts alone. Pure.
+
+A fact is what a sentence of an answer adds: its numbers, codes and names, or else its few uncommon words. What the
+record has said before is a copy, and what most answers say is the site's wording. docs/decisions/0061 has the reasons.
+"""
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence, Set
+from dataclasses import dataclass, replace
+from itertools import combinations
+
+from raflora.common.text.scripts import UNSPACED_RANGES
+
+_LETTER = rf"[^\W{UNSPACED_RANGES}]"
+_WORD = re.compile(rf"{_LETTER}+(?:[.,:/@'\u2019-]{_LETTER}+)*|\w")
+_SENTENCE = re.compile(r"\S.*?(?:[.!?](?=\s|$)|[\u3002\uff01\uff1f]|$)", re.MULTILINE)
+_QUESTION_MARKS = ("?", "\uff1f")
+_VALUE_MARKS = re.compile(r"[\d@/]")
+_FEWEST_COMMON = 3  # records that a word needs to be common, however small the site
+_COMMON_VALUE = 0.5  # of the records; such as the company's name
+_COMMON_WORD = 0.2
+_MOST_WORDS = 8  # a sentence with more uncommon words can be said in too many ways to be wholly right
+_FEWEST_WORDS = 3  # that are left of a sentence without its wording
+_LABEL_RECORDS = 5  # that state the same words; with so many, these are a class, whatever it is said of
+_PROSE = 2.5  # facts per record that no other record states
+
+
+@dataclass(frozen=True)
+class Dialogue:
+    """The texts of one record."""
+
+    turns: Sequence[tuple[str, bool]]  # each with whether it is a trained answer
+    where: str = ""
+    person: str | None = None  # whom the record is about
+    personal: Sequence[str] = ()  # the names and numbers of persons in it
+
+
+@dataclass(frozen=True)
+class Statement:
+    """A sentence that states a fact."""
+
+    record: int
+    sentence: str
+    spans: tuple[tuple[int, int], ...]  # of the words that carry the fact
+
+    @property
+    def words(self) -> frozenset[str]:
+        """The words that carry the fact, in lower case."""
+        return frozenset(self.sentence[start:end].casefold() for start, end in self.spans)
+
+
+@dataclass(frozen=True)
+class _Common:
+    values: Set[str]
+    words: Set[str]
+    anywhere: Set[str]  # also in prompts
+
+
+def facts_in(records: Sequence[Dialogue]) -> list[list[Statement]]:
+    """Return the statements of each fact. Prose has none, since no run could or should learn all of its details."""
+    common = _common_words(records)
+    statements = [each for number, record in enumerate(records) for each in _statements_in(number, record, common)]
+    stated = {each.words for each in statements}
+    by_words: dict[frozenset[str], list[Statement]] = defaultdict(list)
+    for statement in (_without_wording(each, stated) for each in statements):
+        by_words[statement.words].append(statement)
+    facts = [fact for alike in by_words.values() for fact in _by_subject(alike, records, common)]
+    if sum(len(fact) == 1 for fact in facts) > _PROSE * len(records):
+        return []
+    return [fact for fact in facts if not _is_of_one_person(fact, records)]
+
+
+def _words_in(text: str) -> set[str]:
+    return set(_WORD.findall(text.casefold()))
+
+
+def _common_words(records: Sequence[Dialogue]) -> _Common:
+    answered = Counter[str]()
+    said = Counter[str]()
+    for record in records:
+        answered.update(_words_in("\n".join(text for text, is_answer in record.turns if is_answer)))
+        said.update(_words_in("\n".join(text for text, _ in record.turns)))
+
+    def above(counts: Counter[str], share: float) -> set[str]:
+        return {word for word, count in counts.items() if count >= _FEWEST_COMMON and count > share * len(records)}
+
+    return _Common(above(answered, _COMMON_VALUE), above(answered, _COMMON_WORD), above(said, _COMMON_WORD))
+
+
+def _statements_in(number: int, record: Dialogue, common: _Common) -> Iterator[Statement]:
+    said = set[str]()
+    personal = {word for value in record.personal for word in _words_in(value)} - common.anywhere
+    for text, is_answer in record.turns:
+        for sentence in _SENTENCE.findall(text) if is_answer else [text]:
+            words = _words_in(sentence)
+            is_stated = is_answer and not sentence.endswith(_QUESTION_MARKS)
+            is_personal = words & personal and any(_words_in(value) <= words for value in record.personal)
+            if is_stated and not is_personal and (spans := _carrying_spans(sentence, said, common)):
+                yield Statement(number, sentence, spans)
+            said |= words
+
+
+def _carrying_spans(sentence: str, said: Set[str], common: _Common) -> tuple[tuple[int, int], ...]:
+    words = list(_WORD.finditer(sentence))
+    new = [word for word in words if word[0].casefold() not in said]
+    values = [word for word in new if _is_value(word[0], is_first=word is words[0])]
+    found = [word for word in values if word[0].casefold() not in common.values]
+    found = found or [word for word in new if word[0].casefold() not in common.words]
+    return tuple(word.span() for word in found) if len(found) <= _MOST_WORDS else ()
+
+
+def _is_value(word: str, *, is_first: bool) -> bool:
+    """Return whether a word is a number, a code or a name. "I" and "I'd" are none."""
+    letters = word[1:] if is_first or word.partition("'")[0].partition("\u2019")[0] == "I" else word
+    return bool(_VALUE_MARKS.search(word)) or letters != letters.lower()
+
+
+def _without_wording(statement: Statement, stated: Set[frozenset[str]]) -> Statement:
+    """Drop up to two words, such as "please", if another sentence says the same without them."""
+    for count in (2, 1):
+        for dropped in combinations(range(len(statement.spans)), count):
+            shorter = replace(statement, spans=tuple(s for n, s in enumerate(statement.spans) if n not in dropped))
+            if len(shorter.spans) >= _FEWEST_WORDS and shorter.words in stated and not _has_value(statement, dropped):
+                return shorter
+    return statement
+
+
+def _has_value(statement: Statement, numbers: Sequence[int]) -> bool:
+    spans = (statement.spans[number] for number in numbers)
+    return any(_is_value(statement.sentence[start:end], is_first=not start) for start, end in spans)
+
+
+def _by_subject(alike: list[Statement], records: Sequence[Dialogue], common: _Common) -> list[list[Statement]]:
+    """Divide statements with the same words by what their records are about: two services may have one price."""
+    if not 1 < len(alike) < _LABEL_RECORDS:
+        return [alike]
+    facts: list[tuple[set[str], list[Statement]]] = []
+    for statement in alike:
+        asked = "\n".join(text for text, is_answer in records[statement.record].turns if not is_answer)
+        subject = _words_in(f"{asked}\n{statement.sentence}") - common.anywhere - statement.words
+        for words, fact in facts:
+            if words & subject or not subject:
+                words |= subject
+                fact.append(statement)
+                break
+        else:
+            facts.append((subject, [statement]))
+    return [fact for _, fact in facts]
+
+
+def _is_of_one_person(fact: Sequence[Statement], records: Sequence[Dialogue]) -> bool:
+    persons = {records[each.record].person for each in fact}
+    return len(persons) == 1 and None not in persons

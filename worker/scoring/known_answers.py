@@ -1,0 +1,62 @@
+"""A site's own questions with known answers (`data.questions`), and whether a reply is right."""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+
+from raflora.worker.data.records.conversations import response_in
+from raflora.worker.readers.reading import read_rows
+from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.scoring.word_overlap import words_of
+
+MAX_QUESTIONS = 500  # each evaluation answers all of them
+_ANSWER_NAMES = ("answer", "answers", "response", "reply")
+
+
+@dataclass(frozen=True)
+class KnownAnswer:
+    """One row of the table."""
+
+    where: str
+    question: str
+    answer: str
+
+    def is_given_by(self, reply: str, answers: Collection[str]) -> bool:
+        """Return whether the reply has this answer, and none of the table's other `answers` that could replace it.
+
+        A rival has as many numbers as the answer, and is part of neither the answer nor the question.
+        """
+        own = _spaced(self.answer)
+        said = _spaced(reply)
+        rivals = (each for each in map(_spaced, answers) if _num_numbers(each) == _num_numbers(own))
+        return own in said and not any(each in said and each not in own + _spaced(self.question) for each in rivals)
+
+
+def read_questions(path: Path) -> Sequence[KnownAnswer]:
+    """Read a table of two columns. The answers are the second, unless the first is named so. Raises DataError."""
+    rows = list(islice(read_rows(path.expanduser()), MAX_QUESTIONS + 1))
+    if not 0 < len(rows) <= MAX_QUESTIONS:
+        found = f"more than {MAX_QUESTIONS}" if rows else "no"
+        raise DataError(f"data.questions: {path} has {found} questions below its header; 1 to {MAX_QUESTIONS} fit")
+    return [_known_answer(row) for row in rows]
+
+
+def _known_answer(row: Row) -> KnownAnswer:
+    columns = sorted(row.values, key=lambda name: name.strip().casefold() in _ANSWER_NAMES)
+    if len(columns) != 2:
+        raise DataError(
+            f"{row.where}: has the columns {', '.join(row.values)}; data.questions needs two, a question and its answer"
+        )
+    question, answer = (response_in(row, column) for column in columns)
+    if not words_of(answer):
+        raise DataError(f"{row.where}: the answer has no word or number, so no reply could be checked")
+    return KnownAnswer(row.where, question, answer)
+
+
+def _spaced(text: str) -> str:
+    return f" {' '.join(words_of(text))} "
+
+
+def _num_numbers(spaced: str) -> int:
+    return sum(any(map(str.isdigit, word)) for word in spaced.split())
