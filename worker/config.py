@@ -130,11 +130,12 @@ class DataConfig(Section):
     holdout: Probability = 0.1
     """Fraction of the training data that is held out as the test split when `test` is unset. A hash of each
     record's group, or else of its input, decides, so the fraction is met only on average. Without a
-    privacy budget, a site with fewer than 100 groups or inputs starts with at least this fraction, rounded down. At the default,
-    a language model's site with fewer than 1,000 records holds out no record that alone states a fact."""
+    privacy budget, a site with fewer than 100 groups or inputs starts with at least this fraction, rounded down.
+    At 0.1, a language model's site with fewer than 1,000 records holds out no record that alone states a fact."""
     questions: Path | None = None
-    """Table of questions with known answers for a language model: two columns below a header, and up to 500 rows. They
-    are never trained on. A reply is right if it contains the answer, and not a rival one from the table. Unset: none."""
+    """Table of questions with known answers for a language model: two columns below a header, and up to 500 rows.
+    They are never trained on. A reply is right if it contains the answer, and no rival one from the table.
+    Unset: none."""
     group_column: str | None = None
     """Column with a group id (a patient, a speaker) for a grouped train/test split: all records of a group end up
     in the same split, and a privacy budget protects the group as a whole. Joining sets it if a column has a usual

@@ -16,7 +16,7 @@ _UNKNOWN = (
     "--tokens-per-second, or --data."
 )
 _EXTENSION = (
-    "The figures are for {passes:g} passes. While held-out records clearly improve, the run makes up to {most:.3g} "
+    "The figures are for {passes:g} passes. Until the facts are learned, the run makes up to {most:.3g} "
     "(rounds.max_passes), with up to {times:.2g} times the time and traffic."
 )
 _REPEATED = " That setting is {limit:g}, but a pass trains the records of a small site several times."

@@ -58,6 +58,7 @@ def card_of(origin: Origin, details: ExportDetails) -> str:
         "",
         _summary(origin, details),
         "",
+        *_knowledge(origin),
         *_loading(origin, details),
         *_facts(origin, details),
         *_evaluation(origin, details),
@@ -174,6 +175,13 @@ def _facts(origin: Origin, details: ExportDetails) -> Iterator[str]:
     }
     yield from (f"| {name} | {value} |" for name, value in facts.items() if value)
     yield ""
+
+
+def _knowledge(origin: Origin) -> Iterator[str]:
+    if known := origin.knowledge:
+        warning = " **Warning:** that is too few to rely on its answers." * known.is_poor
+        wording = " The facts were asked in the wording of the training records." * bool(known.num_facts)
+        yield from (f"This adapter {known.in_words('the')}.{wording}{warning}", "")
 
 
 def _evaluation(origin: Origin, details: ExportDetails) -> Iterator[str]:

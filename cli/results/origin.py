@@ -13,6 +13,7 @@ from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from pydantic import TypeAdapter, ValidationError
 
 from raflora.common.errors import ConfigError, InvalidRequest
+from raflora.common.reports.knowledge import Knowledge
 from raflora.common.reports.leakage import Findings, findings_from
 from raflora.common.reports.preprocessing import (
     Preprocessing,
@@ -124,6 +125,7 @@ class Origin(ModelRecord):
     privacy: PrivacySection | None = None  # None if it is not recorded
     is_renamed: bool = False  # the federation trained these layers under the names of the text-only class
     answer_scores: tuple[AnswerResult, ...] = ()  # of this adapter
+    knowledge: Knowledge | None = None  # likewise
 
     @property
     def is_site_model(self) -> bool:
@@ -134,7 +136,7 @@ class Origin(ModelRecord):
     def is_evaluated(self) -> bool:
         """Whether the record shows that any of the federation's adapters was scored."""
         has_metrics = self.measured and (self.measured.federated or self.measured.central)
-        return bool(self.best or has_metrics or self.answer_scores)
+        return bool(self.best or has_metrics or self.answer_scores or self.knowledge)
 
     @property
     def was_never_evaluated(self) -> bool:
@@ -195,7 +197,13 @@ def origin_of(
         privacy=_privacy_of(header, status, until, with_names=with_client_names),
         answer_scores=tuple(_answer_result(one) for one in status.summary.answer_scores if one.round == header.round),
         retention=Retention(tuple(kept.base), tuple(kept.kept)) if kept.base and kept.round == header.round else None,
+        knowledge=_knowledge(status.summary.knowledge, header.round),
     )
+
+
+def _knowledge(counted: status_pb2.Knowledge, number: int) -> Knowledge | None:
+    found = Knowledge(counted.num_facts, counted.num_known, counted.num_questions, counted.num_right)
+    return found if number and counted.round == number else None
 
 
 def privacy_section(record: PrivacyRecord, asked: Sequence[str] = (), *, with_names: bool = False) -> PrivacySection:

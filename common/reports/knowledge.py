@@ -44,9 +44,9 @@ class Knowledge:
         return self.num_known < _ENOUGH * self.num_facts
 
     @property
-    def fails_questions(self) -> bool:
-        """Whether it answers too few of the questions right."""
-        return self.num_right < _ENOUGH * self.num_questions
+    def is_poor(self) -> bool:
+        """Whether it lacks facts, or answers too few of the questions right."""
+        return self.lacks_facts or self.num_right < _ENOUGH * self.num_questions
 
     def leads(self, other: "Knowledge") -> bool:
         """Return whether this model knows clearly more of the same facts."""

@@ -185,8 +185,8 @@ KNOWN_FACTS = Quantity(
         "with each evaluation, the numbers of facts in the training records and of the site's own questions, and how "
         "many of each the model gets right, but none of them"
     ),
-    switch="Whether to send how many facts the training records state, and how many of them and of `data.questions` the "
-    "model gets right. The run's length follows these counts.",
+    switch="Whether to send how many facts the training records state, and how many of them and of `data.questions` "
+    "the model gets right. The run's length follows these counts.",
     targets=(Target.TEXT,),
     is_fixed=True,
     size=4,

@@ -110,13 +110,28 @@ def best_after(
     history: Sequence[RoundRecord] = (),
     initial: RoundRecord | None = None,
 ) -> Best | None:
-    """Return the best adapter after this round's evaluation. A NaN result changes nothing.
+    """Return the best adapter after this round's evaluation. `history` holds the earlier rounds, and `initial` round 0.
 
     By default, the adapter that knows clearly more facts wins. Without a score, it leaves no best adapter, so the
     latest one is the result.
+    """
+    known = _knowledge_of(best, stopping, (initial, *history))
+    if best is not None and known.leads(record.knowledge):
+        return replace(best, evaluations_since=best.evaluations_since + 1)
+    return _best_by_score(None if record.knowledge.leads(known) else best, record, stopping, history, initial)
+
+
+def _best_by_score(
+    best: Best | None,
+    record: RoundRecord,
+    stopping: StoppingRules,
+    history: Sequence[RoundRecord],
+    initial: RoundRecord | None,
+) -> Best | None:
+    """Return the best adapter by the tracked metric. A NaN result changes nothing.
 
     A tie goes to the adapter with the lower `tie_metric`, and otherwise to the earlier one. Winning a tie does not
-    reset the early stopping patience. `history` holds the earlier rounds, and `initial` round 0.
+    reset the early stopping patience.
 
     A score of other sites than the best one's is not compared with it. It is passed over if it lacks a site, and
     the evaluation before it had the best one's sites. Otherwise, the search starts again with this round, as
@@ -126,11 +141,6 @@ def best_after(
     stopping = rules_in_force(stopping, best, record)
     value = counted_value(record, stopping)
     evaluations_since = 0
-    known = _knowledge_of(best, stopping, (initial, *history))
-    if record.knowledge.leads(known):
-        best = None
-    elif best is not None and known.leads(record.knowledge):
-        return replace(best, evaluations_since=best.evaluations_since + 1)
     if isnan(value):
         return best
     if best is not None and _has_other_records(record, best, stopping, (initial, *history)):

@@ -12,6 +12,7 @@ from raflora.coordinator.federation.scores import are_comparable
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.transitions.changes import next_round
 from raflora.coordinator.manifest import Manifest, WarmStart, training_of
+from raflora.coordinator.watching.known_facts import counted_round
 from raflora.coordinator.watching.lost_sites import lost_site_advice
 from raflora.coordinator.watching.main_score import PERCENTAGES, MainScore, answer_scores, site_scores
 from raflora.coordinator.watching.participation import Pace, participation_in
@@ -73,6 +74,7 @@ def summary_message(
         waits_for_lost_site=lost_site_advice(state, status.deadline_seconds) is not None,
         new_test_rounds=_new_test_rounds(state),
         retention={"round": state.result_round, **asdict(kept)} if (kept := state.result_retention) else None,
+        knowledge={"round": known.number, **asdict(known.knowledge)} if (known := counted_round(state)) else None,
     )
 
 

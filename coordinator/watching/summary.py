@@ -30,6 +30,7 @@ from raflora.coordinator.federation.state import Membership, Phase, State
 from raflora.coordinator.manifest import Manifest, recipe_of
 from raflora.coordinator.watching.answer import Answer, capitalized
 from raflora.coordinator.watching.held_rank import held_rank, held_rank_sentence
+from raflora.coordinator.watching.known_facts import knowledge_in, with_knowledge
 from raflora.coordinator.watching.lost_sites import lost_site_advice
 from raflora.coordinator.watching.main_score import MainScore, main_score
 from raflora.coordinator.watching.missing_score import scoring_obstacle
@@ -90,6 +91,7 @@ def summary_of(
         protection = replace(protection, details=details, needs_attention=True)
     has_head = task_spec(config.model.task).has_head
     quality = quality_of(state, score, has_head=has_head) if score else _without_score(verdict)
+    quality = with_knowledge(quality, state, has_score=score is not None)
     quality = replace(quality, more=(*quality.more, *_gain_sentences(state)))
     quality = _with_retention(quality, state.result_retention)
     waiting = lost_site_advice(state, deadline_seconds)
@@ -109,7 +111,9 @@ def summary_of(
 
 
 def result_warning(state: State, task: str) -> str:
-    """Return what the sites are told if `_at_end` advises against the adapter and its answers are trivial, or ""."""
+    """Return what the sites are told if `_at_end` advises against the adapter, or ""."""
+    if (known := knowledge_in(state)).is_poor:
+        return f"over all sites, it only {known.in_words('the')}"
     answers = trivial_answers(state)
     score = main_score(state, task) if answers else None
     if answers is None or score is None or not score.round or score.has_too_few:
@@ -333,8 +337,8 @@ def _at_end(state: State, config: CoordinatorConfig, score: MainScore | None, ve
     remedies = (f"In a new federation, {REMEDIES}.",) if is_private else ()
     export = "raflora export --best FOLDER" if state.best else "raflora export FOLDER"
     rounds = _exported_rounds(state)
-    if (score is None or score.has_too_few) and ended_too_early(state):
-        return _train_longer(verdict, export)
+    if unlearned := _by_facts(state, verdict, export, has_score=score is not None and not score.has_too_few):
+        return unlearned
     if score is None or not score.round or score.has_too_few:
         return Answer("Export the adapter and test it", ("`raflora predict` scores labeled records.", *rounds), export)
     # Any other round 0 is the base model, perhaps with a random head.
@@ -354,6 +358,17 @@ def _at_end(state: State, config: CoordinatorConfig, score: MainScore | None, ve
     if has_local_pass(config.model.task, recipe_of(config)) and not trivial_answers(state):
         return replace(answer, details=(*answer.details, _SITE_MODELS))
     return answer
+
+
+def _by_facts(state: State, verdict: Verdict, export: str, *, has_score: bool) -> Answer | None:
+    """Advise on an adapter that has not learned enough, whatever its score."""
+    known = knowledge_in(state)
+    if (known.lacks_facts or not has_score) and ended_too_early(state):
+        return _train_longer(verdict, export)
+    if not known.is_poor:
+        return None
+    advice = "Each site's `missed-facts.txt` lists them. A fact that is trained in more wordings is found in more."
+    return Answer("Read the wrong answers before using the adapter", (advice, *_exported_rounds(state)), export, True)
 
 
 def _after_improvement(state: State, score: MainScore, verdict: Verdict, export: str) -> Answer:

@@ -27,6 +27,7 @@ from raflora.coordinator.federation.scores import (
 )
 from raflora.coordinator.federation.state import RECENT_ROUNDS, State, StoppingRules
 from raflora.coordinator.global_adapter.merging import train_loss_of
+from raflora.coordinator.watching.known_facts import counted_round, knowledge_in
 from raflora.coordinator.watching.main_score import answer_scores, score_in
 from raflora.coordinator.watching.participation_words import named_sites
 from raflora.coordinator.watching.private_quality import noised_score
@@ -81,6 +82,9 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
     lower = f"`raflora set training.learning_rate={learning_rate / 2:.2g}`"
     if has_paused_for_divergence(state):
         return Verdict(Trend.UNSTABLE, "unstable: training keeps diverging", f"run {lower}, then `raflora resume`")
+    if (counted := counted_round(state)) and isnan(counted_value(counted, StoppingRules(LOSS))):
+        sentence = f"round {counted.number} {counted.knowledge.in_words('the')}"
+        return ended_too_early(state) or Verdict(Trend.UNKNOWN, sentence)
     if advice := _advice_without_scores(state):
         return Verdict(Trend.UNKNOWN, "never evaluated: nothing shows that the adapter works", advice, True)
     if (scored := state.newest_evaluated or state.initial) and (score := noised_score(scored)):
@@ -117,7 +121,7 @@ def ended_too_early(state: State) -> Verdict | None:
     planning = state.known_rules.planning
     if not (state.has_finished and planning and planning.trains_until_learned) or any(site_claims(state)):
         return None
-    if (found := unfinished_learning(state)) is None or _is_all_right(state):
+    if (found := unfinished_learning(state)) is None or (_is_all_right(state) and not knowledge_in(state).lacks_facts):
         return None
     sentence = f"the run ended while it was still learning: {found.sentence} in round {found.round}"
     return Verdict(Trend.IMPROVING, sentence, _more_rounds(state))

@@ -141,7 +141,7 @@ def _by_subject(alike: list[Statement], records: Sequence[Dialogue], common: _Co
         subject = _words_in(f"{asked}\n{statement.sentence}") - common.anywhere - statement.words
         for words, fact in facts:
             if words & subject or not subject:
-                words |= subject
+                words.update(subject)
                 fact.append(statement)
                 break
         else:

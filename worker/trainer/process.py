@@ -72,7 +72,6 @@ from raflora.worker.trainer_protocol import (
     Compare,
     DryRun,
     DryRunDone,
-    End,
     Evaluate,
     Evaluated,
     Failed,
@@ -222,35 +221,25 @@ class _Trainer:
         free_memory()
         return failed
 
-    def _do(self, request: Request) -> Answer:  # noqa: C901 - one case for each request
-        match request:
-            case Load():
-                return self._load(request)
-            case Train():
-                return self._train(request)
-            case Evaluate():
-                return self._evaluate(request)
-            case CheckFacts():
-                return self._check_facts(request)
-            case Collect():
-                by_query = {"": self._collect, LEAKAGE: self._leakage}
-                return by_query.get(request.query, self._clipped_sum)(request)
-            case Sketch():
-                return self._sketch(request)
-            case Compare():
-                return self._compare(request)
-            case AskIdentifiers():
-                return self._ask_identifiers(request)
-            case ScoreAnswers():
-                return self._score_answers(request)
-            case CheckRetention():
-                return self._check_retention(request)
-            case DryRun():
-                return self._dry_run(request)
-            case Preview():
-                return self._preview(request)
-            case Stop() | End():
-                raise InvalidRequest(f"trainer: {type(request).__name__} is not a standalone request")
+    def _do(self, request: Request) -> Answer:
+        if isinstance(request, Collect):
+            return {"": self._collect, LEAKAGE: self._leakage}.get(request.query, self._clipped_sum)(request)
+        handlers: dict[type, Callable[[Any], Answer]] = {
+            Load: self._load,
+            Train: self._train,
+            Evaluate: self._evaluate,
+            Sketch: self._sketch,
+            Compare: self._compare,
+            AskIdentifiers: self._ask_identifiers,
+            ScoreAnswers: self._score_answers,
+            CheckFacts: self._check_facts,
+            CheckRetention: self._check_retention,
+            DryRun: self._dry_run,
+            Preview: self._preview,
+        }
+        if (handle := handlers.get(type(request))) is None:
+            raise InvalidRequest(f"trainer: {type(request).__name__} is not a standalone request")
+        return handle(request)
 
     @property
     def _size(self) -> int:

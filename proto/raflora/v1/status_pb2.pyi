@@ -213,7 +213,7 @@ class Participation(_message.Message):
     def __init__(self, client_id: _Optional[str] = ..., passes: _Optional[float] = ..., updates: _Optional[int] = ..., partial_updates: _Optional[int] = ..., expected_passes: _Optional[float] = ...) -> None: ...
 
 class Summary(_message.Message):
-    __slots__ = ("quality", "protection", "next_step", "mode", "score", "answer_scores", "site_scores", "new_test_rounds", "waits_for_lost_site", "retention")
+    __slots__ = ("quality", "protection", "next_step", "mode", "score", "answer_scores", "site_scores", "new_test_rounds", "waits_for_lost_site", "retention", "knowledge")
     QUALITY_FIELD_NUMBER: _ClassVar[int]
     PROTECTION_FIELD_NUMBER: _ClassVar[int]
     NEXT_STEP_FIELD_NUMBER: _ClassVar[int]
@@ -224,6 +224,7 @@ class Summary(_message.Message):
     NEW_TEST_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     WAITS_FOR_LOST_SITE_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
+    KNOWLEDGE_FIELD_NUMBER: _ClassVar[int]
     quality: Answer
     protection: Answer
     next_step: Answer
@@ -234,7 +235,22 @@ class Summary(_message.Message):
     new_test_rounds: _containers.RepeatedScalarFieldContainer[int]
     waits_for_lost_site: bool
     retention: _federation_pb2.Retention
-    def __init__(self, quality: _Optional[_Union[Answer, _Mapping]] = ..., protection: _Optional[_Union[Answer, _Mapping]] = ..., next_step: _Optional[_Union[Answer, _Mapping]] = ..., mode: _Optional[str] = ..., score: _Optional[_Union[MainScore, _Mapping]] = ..., answer_scores: _Optional[_Iterable[_Union[MainScore, _Mapping]]] = ..., site_scores: _Optional[_Iterable[_Union[MainScore, _Mapping]]] = ..., new_test_rounds: _Optional[_Iterable[int]] = ..., waits_for_lost_site: bool = ..., retention: _Optional[_Union[_federation_pb2.Retention, _Mapping]] = ...) -> None: ...
+    knowledge: Knowledge
+    def __init__(self, quality: _Optional[_Union[Answer, _Mapping]] = ..., protection: _Optional[_Union[Answer, _Mapping]] = ..., next_step: _Optional[_Union[Answer, _Mapping]] = ..., mode: _Optional[str] = ..., score: _Optional[_Union[MainScore, _Mapping]] = ..., answer_scores: _Optional[_Iterable[_Union[MainScore, _Mapping]]] = ..., site_scores: _Optional[_Iterable[_Union[MainScore, _Mapping]]] = ..., new_test_rounds: _Optional[_Iterable[int]] = ..., waits_for_lost_site: bool = ..., retention: _Optional[_Union[_federation_pb2.Retention, _Mapping]] = ..., knowledge: _Optional[_Union[Knowledge, _Mapping]] = ...) -> None: ...
+
+class Knowledge(_message.Message):
+    __slots__ = ("round", "num_facts", "num_known", "num_questions", "num_right")
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    NUM_FACTS_FIELD_NUMBER: _ClassVar[int]
+    NUM_KNOWN_FIELD_NUMBER: _ClassVar[int]
+    NUM_QUESTIONS_FIELD_NUMBER: _ClassVar[int]
+    NUM_RIGHT_FIELD_NUMBER: _ClassVar[int]
+    round: int
+    num_facts: int
+    num_known: int
+    num_questions: int
+    num_right: int
+    def __init__(self, round: _Optional[int] = ..., num_facts: _Optional[int] = ..., num_known: _Optional[int] = ..., num_questions: _Optional[int] = ..., num_right: _Optional[int] = ...) -> None: ...
 
 class Answer(_message.Message):
     __slots__ = ("headline", "details", "command", "needs_attention", "more")

@@ -50,7 +50,7 @@ def release_of(offered: CountsStatus | None, limits: CountLimits | None, encoded
 
 
 def sums_to_send(sums: Sums, num_examples: int, offered: Collection[str], limits: CountLimits) -> Sums:
-    """Return the trainer's sums that were offered and are within their bounds, unless they cover too few test records."""
+    """Return the trainer's sums that were offered and are within their bounds, and cover enough test records."""
     found = dict[str, tuple[float, ...]]()
     are_enough = num_examples >= max(limits.min_class_records, limits.min_cell_size)
     for name in (name for name in sums if are_enough or name == FACT_COUNTS):

@@ -68,7 +68,7 @@ class TaskContext:
 
     @property
     def reports_facts(self) -> bool:
-        """Whether a round's evaluation includes the fact counts. So few records that the policy hides them have none."""
+        """Whether a round's evaluation includes the fact counts. A site with very few records sends none."""
         fewest = max(self.policy.min_class_records, self.policy.min_cell_size)
         is_usual = self.task.evaluation.method not in REQUESTED
         return is_usual and FACT_COUNTS in self.terms.sums and self.terms.num_examples >= fewest

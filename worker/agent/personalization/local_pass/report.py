@@ -96,7 +96,7 @@ def with_knowledge(gain: Gain, knowledge: Knowledge) -> Gain:
     if not (known := knowledge.in_words("your")):
         return gain
     words = [f"Your model {known}."]
-    if knowledge.lacks_facts or knowledge.fails_questions:
+    if knowledge.is_poor:
         words.append("That is too few to rely on its answers.")
     if knowledge.num_known < knowledge.num_facts or knowledge.num_right < knowledge.num_questions:
         words.append(f"`{FACTS_FILE}` in the state folder lists what it gets wrong.")
