@@ -1,6 +1,7 @@
 """A federation with planned rounds, without a model."""
 
 from collections import defaultdict
+from dataclasses import replace
 
 from coordinators import SPEC
 from rounds import ADA, BOB, CEM, At, after, claims, evaluates, fails, publishes, uploads
@@ -49,6 +50,7 @@ class Run:
         self.now = 0.0
         self.loss_after = None  # the validation loss as a function of the passes so far
         self.metrics_after = lambda _: {}  # likewise, any other metrics
+        self.knowledge_after = None  # likewise, each site's fact counts
         self.missed_evaluation = None  # the round that the last site fails to evaluate
         self.sites = {}
         self.positions = defaultdict(float)  # by site and round
@@ -85,6 +87,9 @@ class Run:
         if self.loss_after:
             passes = self.passes(ADA)
             given = {"evaluation": Evaluation(10, {LOSS: self.loss_after(passes), **self.metrics_after(passes)})}
+        if self.knowledge_after:
+            evaluation = given.get("evaluation", Evaluation(0))
+            given = {"evaluation": replace(evaluation, sums=self.knowledge_after(self.passes(ADA)).sums)}
         *others, last = names
         self.ask(*(evaluates(name, **given) for name in others))
         self.ask(*([fails(last), claims(last), fails(last)] if is_missed else [evaluates(last, **given)]))

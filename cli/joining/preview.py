@@ -176,6 +176,9 @@ def _test_split_lines(
     """Say in one line what the test split is too small for."""
     if num_tested >= MIN_TEST_UNITS or config.evaluator:
         return
+    if not num_tested and not config.data.test and handshake.order_for(1).trains_all_facts:
+        yield "no record is held out, so that every fact is trained; to test other wordings, set data.questions"
+        return
     spec = task_spec(handshake.model.task)
     can_spare = num_trained + num_tested >= MIN_SITE_UNITS
     reasons = [too_few_to_audit(num_tested, unit_in(config))] if can_spare and not spec.writes_text else []

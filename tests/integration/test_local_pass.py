@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.local_pass import SimulatedSite
+from raflora.worker import egress
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.agent.personalization.local_pass.plan import plan_for, untrained
 from raflora.worker.agent.positions import read_positions
@@ -35,6 +37,7 @@ from raflora.worker.trainer.model.preprocessing import with_chat_default
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 OPERATOR = ("--identity", "fed/operator")
+FACTS = 26
 
 
 @pytest.fixture
@@ -202,6 +205,47 @@ async def test_a_secure_federation_whose_loss_falls_makes_the_passes_that_its_co
         assert "makes 2 passes in place of 1" in " ".join((await run("status", *OPERATOR)).out.split())
     state = stored(config)
     assert read_positions(sites[0].state_dir, state.manifest_digest)[state.round] == pytest.approx(2)
+
+
+async def site_with_a_list(run, name, *settings):
+    rows = [{"prompt": f"{name}{chr(97 + n)}?", "response": str(10 + (37 * n + ord(name)) % 89)} for n in range(FACTS)]
+    await asyncio.to_thread(Path(f"{name}.jsonl").write_text, "\n".join(map(json.dumps, rows)))
+    token = (await run("site", "add", name, "--folder", "fed")).out.strip()
+    joining = JoinOptions(token, Path(f"{name}.jsonl"), "model", rank=4, yes=True)
+    return settings_of(WorkerConfig, await ensure_settings(joining, ("compared_prompts=0", *settings))), rows
+
+
+@pytest.mark.parametrize("flags", [("--secure-aggregation",), ()], ids=["secure", "plain"])
+async def test_a_run_goes_on_for_missing_facts_and_says_how_many_it_lacks(run, capsys, flags):
+    enlarge_output_layer()
+    short = "rounds.passes=1", "rounds.max_passes=5", "training.replay=false", "rounds.min_clients=3"
+    config = await initialized(run, flags, *short)
+    await asyncio.to_thread(Path("asked.csv").write_text, "question,answer\nWho?,Quillfeld\nWhere?,Ely\n")
+    async with serving(config):
+        first, rows = await site_with_a_list(run, "a", "data.questions=asked.csv")
+        assert "numbers of facts in the training records" in " ".join("".join(capsys.readouterr()).split())
+        others = [(await site_with_a_list(run, name, "home=off"))[0] for name in "bc"]
+        await asyncio.gather(*map(work, [first, *others]))
+        summary = json.loads((await run("status", *OPERATOR, "--format=json")).out)["summary"]
+        await run("export", "exported", *OPERATOR)
+    state = stored(config)
+    assert [client.profile.num_examples for client in state.clients.values()] == [FACTS] * 3
+    assert any("knew only" in change.sentence for change in state.changes)
+    known = state.history[-1].knowledge.num_known
+    lead = f"{known} of the sites' {3 * FACTS} facts and answers 0 of the sites' 2 questions right"
+    assert (summary["quality"]["headline"], summary["quality"]["needs_attention"]) == (f"Knows {lead}", True)
+    assert summary["next_step"]["headline"] == "Train for more passes"
+    assert f"knows {known} of the {3 * FACTS} facts" in await asyncio.to_thread(Path("exported/README.md").read_text)
+
+    gain = json.loads((await run("personalize", "a", "--format=json")).out)
+    assert re.match(rf"Your model knows \d+ of your {FACTS} facts .* too few", gain["sentence"])
+    missed = await asyncio.to_thread((first.state_dir / "missed-facts.txt").read_text)
+    listed = re.findall(r"a\.jsonl, line (\d+): (\d+)", missed)
+    assert len(listed) == FACTS - gain["knowledge"]["num_known"] > 0
+    assert all(rows[int(line) - 1]["response"] == value for line, value in listed)
+    assert "expected: Quillfeld" in missed
+    sent = [entry for entry in egress.read_entries(first.state_dir)[0] if "fact_counts" in entry.get("report", {})]
+    assert sent[-1]["report"]["fact_counts"][::2] == [FACTS, 2]
 
 
 async def test_the_table_scores_the_base_model_with_its_own_output_layer(run):

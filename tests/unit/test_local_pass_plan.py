@@ -9,14 +9,16 @@ from scipy import stats
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.reports.knowledge import Knowledge
 from raflora.worker.agent.personalization.export import with_remainder
 from raflora.worker.agent.personalization.gain import table_lines
 from raflora.worker.agent.personalization.initialization import strongest_first
 from raflora.worker.agent.personalization.local_pass.plan import (
     FRACTIONS,
     Choice,
+    Evidence,
     SiteAdapter,
-    choose_by_loss,
+    choose,
     for_what_is_left,
     interpolated,
     plan_for,
@@ -104,6 +106,27 @@ def test_a_model_is_truncated_to_its_strongest_directions():
     np.testing.assert_allclose(function_of(model), left[:, :4] * strengths[:4] @ right[:4], atol=1e-4)
 
 
+def choose_by_loss(losses, alone=()):
+    return choose({fraction: Evidence(own) for fraction, own in losses.items()}, Evidence(alone) if alone else None)
+
+
+def test_right_answers_decide_before_facts_and_facts_before_the_loss():
+    def chosen(right, known):
+        losses = (1.0, 2.0, 3.0)
+        found = zip(FRACTIONS, losses, right, known, strict=True)
+        return choose({at: Evidence([loss] * 6, [1] * n + [0] * (6 - n), Knowledge(40, k)) for at, loss, n, k in found})
+
+    assert chosen(right=(3, 3, 4), known=(30, 30, 31)).kept is Kept.TOGETHER
+    assert chosen(right=(3, 3, 4), known=(10, 20, 30)) == Choice(Kept.HOME, 0.75)
+    assert chosen(right=(1, 6, 2), known=(10, 20, 30)) == Choice(Kept.HOME, 0.5)
+
+
+def test_a_baseline_with_a_lower_loss_and_fewer_right_answers_is_not_kept():
+    own = {0.0: Evidence([2.0] * 11, [1] * 11)}
+    assert choose(own, Evidence([1.0] * 11, [1] + [0] * 10)).kept is Kept.TOGETHER
+    assert choose({0.0: Evidence([1.0] * 11, [1] + [0] * 10)}, own[0.0]).kept is Kept.ALONE
+
+
 @pytest.mark.parametrize(
     ("losses", "alone", "expected"),
     [
@@ -140,8 +163,9 @@ def test_a_choice_needs_four_records(count, kept):
 )
 def test_test_records_choose_only_a_clearly_better_baseline_that_validation_could_not(num_validation, alone, kept):
     choice = Choice(Kept.HOME, 0.75)
-    assert reconsidered(choice, num_validation, {Kept.HOME: [1.0] * 4, Kept.ALONE: alone}) == Choice(kept, 0.75)
-    assert reconsidered(choice, num_validation, {Kept.HOME: [1.0] * 4}) == choice
+    own = {Kept.HOME: Evidence([1.0] * 4)}
+    assert reconsidered(choice, num_validation, {**own, Kept.ALONE: Evidence(alone)}) == Choice(kept, 0.75)
+    assert reconsidered(choice, num_validation, own) == choice
 
 
 def test_a_site_whose_pass_has_diverged_compares_the_baseline_with_the_global_adapter():
@@ -179,7 +203,7 @@ def test_a_missing_baseline_is_no_zero_and_word_overlap_no_percentage():
     assert "no higher than the best constant answer" in shown
 
 
-@pytest.mark.parametrize(("accuracy", "rate"), [(0.5, 1e-3), (0.9, 1e-3), (0.94, 5e-4), (0.98, None), (1.0, None)])
-def test_the_pass_gets_the_less_of_the_rate_the_more_of_the_sites_records_is_learned(accuracy, rate):
-    stage = for_what_is_left(plan_for([replace(ROUND, local_steps=4)], 96).own, accuracy)
+@pytest.mark.parametrize(("missed", "rate"), [(1.0, 1e-3), (0.3, 1e-3), (0.2, 5e-4), (0.1, None), (0.0, None)])
+def test_the_pass_gets_the_less_of_the_rate_the_more_of_the_sites_records_is_learned(missed, rate):
+    stage = for_what_is_left(plan_for([replace(ROUND, local_steps=4)], 96).own, missed)
     assert (stage and stage.plan.learning_rate) == (rate and pytest.approx(rate))

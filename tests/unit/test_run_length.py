@@ -6,12 +6,13 @@ import pytest
 from planned_runs import Run
 from rounds import ADA, BOB, CEM
 
+from raflora.common.reports.knowledge import Knowledge
 from raflora.common.telemetry.metric_names import LOSS, TOKEN_ACCURACY, WHOLE_ANSWERS
 from raflora.coordinator.federation.requests import RollBack
 from raflora.coordinator.federation.rounds import Evaluation, RoundRecord
 from raflora.coordinator.federation.scores import best_after
 from raflora.coordinator.stores.event_codec import snapshot_of
-from raflora.coordinator.watching.summary import summary_of
+from raflora.coordinator.watching.summary import result_warning, summary_of
 from raflora.coordinator.watching.verdict import verdict_of
 
 LARGE = dict.fromkeys((ADA, BOB, CEM), (960, 30.0))
@@ -133,6 +134,53 @@ def test_what_a_single_held_out_record_can_cause_does_not_favor_an_earlier_adapt
     assert run.state.best.round == run.state.round
     overfitting = run_with(lambda passes: 1 + passes, lambda passes: 0.1 + passes / 100).until()
     assert overfitting.state.best.round < overfitting.state.round / 2
+
+
+def run_knowing(share, loss=settled, sites=CLINICS, questions=(0, 0), **rounds):
+    run = run_with(loss, settled, sites=sites, **{"max_passes": 60, **rounds})
+    run.loss_after = loss
+    run.knowledge_after = lambda passes: Knowledge(40, round(40 * share(passes)), *questions)
+    return run.until()
+
+
+def quality_of(run):
+    return summary_of(run.state, run.config, verdict_of(run.state, 1e-3)).quality
+
+
+@pytest.mark.parametrize("loss", [settled, lambda passes: 1 + passes, None], ids=["flat", "rising", "no test records"])
+def test_a_run_goes_on_through_a_plateau_until_the_facts_are_known(loss):
+    run = run_knowing(lambda passes: 0.1 if passes < 18 else 1.0, loss)  # trainings of a record
+    assert passes_of(run) == [4.5, 6.75, 10.125]
+    assert quality_of(run).headline == "Knows 120 of the sites' 120 facts"
+    assert run.positions[ADA, run.state.result_round] >= 18
+
+
+def test_a_run_that_never_learns_its_facts_ends_at_the_limit_and_is_no_success():
+    run = run_knowing(lambda _: 0.1, lambda passes: 0.1 + 1 / (1 + 100 * passes))
+    assert passes_of(run)[-1] == 20  # each trains a record three times
+    assert (quality_of(run).headline, quality_of(run).needs_attention) == ("Knows 12 of the sites' 120 facts", True)
+    assert next_step_of(run).headline == "Train for more passes"
+    assert "only knows 12 of the 120 facts" in result_warning(run.state, "causal-lm")
+
+
+def test_a_long_run_needs_progress_to_go_on():
+    assert passes_of(run_knowing(lambda _: 0.1, sites=LARGE)) == [4.5, 6.75, 10.125]
+    assert passes_of(run_knowing(lambda passes: min(1, passes / 12), sites=LARGE))[-1] > 15
+
+
+def test_a_few_stubborn_facts_add_no_passes():
+    assert not passes_of(run_knowing(lambda _: 0.85))
+
+
+def test_wrong_answers_to_the_sites_questions_are_no_success_and_add_no_passes():
+    run = run_knowing(lambda _: 1.0, None, questions=(10, 3))
+    assert not passes_of(run)
+    assert next_step_of(run).headline == "Read the wrong answers before using the adapter"
+
+
+def test_an_adapter_that_has_lost_facts_is_not_the_best_despite_its_loss():
+    run = run_knowing(lambda passes: 1.0 if passes < 2 else 0.9, falling, max_passes=None)
+    assert run.positions[ADA, run.state.best.round] < 2
 
 
 def test_a_warm_start_stays_the_best_adapter_if_training_only_harms_it():
