@@ -65,7 +65,7 @@ RECIPE_5 = replace(
     freezes_token_layers=False,
 )
 # Replay has no images, and a language model's rate overfits (docs/decisions/0046).
-IMAGES_IN_RECIPE_5 = replace(RECIPE_5, uses_replay=False, learning_rate="3e-4")
+IMAGES_IN_RECIPE_5 = replace(RECIPE_5, uses_replay=False, learning_rate="3e-4", max_passes=12)
 _IN_RECIPE_5 = {LANGUAGE_MODEL: RECIPE_5, IMAGES_TO_TEXT: IMAGES_IN_RECIPE_5}
 
 BY_TASK = {

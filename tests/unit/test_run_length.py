@@ -147,7 +147,9 @@ def quality_of(run):
     return summary_of(run.state, run.config, verdict_of(run.state, 1e-3)).quality
 
 
-@pytest.mark.parametrize("loss", [settled, lambda passes: 1 + passes, None], ids=["flat", "rising", "no test records"])
+@pytest.mark.parametrize(
+    "loss", [settled, lambda passes: 1 + passes / 99, None], ids=["flat", "rising", "no test records"]
+)
 def test_a_run_goes_on_through_a_plateau_until_the_facts_are_known(loss):
     run = run_knowing(lambda passes: 0.1 if passes < 18 else 1.0, loss)  # trainings of a record
     assert passes_of(run) == [4.5, 6.75, 10.125]
