@@ -1,11 +1,13 @@
 """Right answers on a site's own and on the other sites' facts: `python -m benchmarks.facts`.
 
 The facts are invented (invented_facts.py), and asked in wordings that were never trained.
-Except in the arm `real`, the run is simulated, no identifier is replaced, and every site has the global rank.
+Except in the arm `real`, the run is simulated, and no identifier is replaced.
 
   clinics   three sites with 40 chats each train SmolLM2-135M-Instruct as it is published, at rank 16. A tenth is held
             out. An answer is right if it has the fact's values. The patients' numbers are asked as they were trained.
-  lists     six sites with --facts prices, durations and rooms in all train the testbed (testbed.py), at rank 32.
+  desks     three help desks with 45 chats each (help_desks.py) train the last ten blocks of that model, at rank 16.
+            A question is asked by itself, and after a customer's name and number.
+  lists     six sites with --facts prices, durations and rooms in all train the testbed (testbed.py), at their --ranks.
             An answer is right if all of its tokens are.
 
 An arm is one of
@@ -34,7 +36,7 @@ from statistics import fmean
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from benchmarks import invented_facts, testbed
+from benchmarks import help_desks, invented_facts, testbed
 from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
 from benchmarks.common.unpadded_work import UnpaddedWork
@@ -67,6 +69,7 @@ from raflora.worker.trainer.tasks.task import tokenizer_in
 _CLINICS_RANK = 16
 _REAL_RANKS = (16, 8, 4)
 _ANSWER_TOKENS = 32
+_LAST_BLOCKS = "*.layers.2?.*"
 
 _Figures = dict[str, Any]  # under "right", the share of each site's facts
 
@@ -81,7 +84,7 @@ class _Study:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the arms, and print all results of the file."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--source", choices=("clinics", "lists"), default="lists")
+    parser.add_argument("--source", choices=("clinics", "desks", "lists"), default="lists")
     parser.add_argument("--facts", type=int, default=180, help="of the lists, at all sites together")
     parser.add_argument("--wordings", type=int, default=invented_facts.TRAINED_WORDINGS, help="of each listed fact")
     parser.add_argument("--ranks", type=int, nargs="+", default=[GLOBAL_RANK], help="of the lists' sites, in turn")
@@ -95,6 +98,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         with TemporaryDirectory() as folder:
             if given.source == "clinics":
                 setting, study = {"model": CHAT_MODEL, "facts": 18}, _clinics(seed)
+            elif given.source == "desks":
+                setting, study = {"model": CHAT_MODEL, "facts": 45}, _desks(seed)
             else:
                 setting = {
                     "model": testbed.MODEL,
@@ -248,6 +253,32 @@ def _clinics(seed: int) -> _Study:
         }
 
     return _Study(bed, figures, chats)
+
+
+def _desks(seed: int) -> _Study:
+    chats, questions = help_desks.help_desks(seed)
+    cut = int(HOLDOUT * min(map(len, chats.values())))
+    held_out = [own[:cut] for own in chats.values()]
+    splits = [*(own[cut:] for own in chats.values()), *held_out, *held_out]
+    bed, loaded = load_chats(splits, dict.fromkeys(chats, _CLINICS_RANK), [_LAST_BLOCKS])
+    chat = general_chat(loaded, tokenizer_in(loaded.folder))
+    assert chat is not None
+    general = RetentionCheck(loaded, chat, [*QUESTIONS, *UNSEEN])
+    writer = DecodingOptions(chat.tokenizer, 2 * _ANSWER_TOKENS, chat.ends)
+    write = partial(generate, loaded, writer=writer, batch=BATCH, report=lambda *_: None)
+
+    def figures(model: SiteAdapter) -> _Figures:
+        write_adapter(loaded, model.adapter, scaling=1.0, remainder=model.remainder)
+        found: _Figures = {"replies": {}}
+        for name, opening in (("right", ""), ("right_for_a_customer", help_desks.INTRODUCTION)):
+            replies = write([chat.prompt(opening + each.text) for each in questions], cuts=CutTexts(is_deferred=True))
+            right = [(each.site, each.is_answered_by(text)) for each, text in zip(questions, replies, strict=True)]
+            found[name] = {site: round(fmean(one for own, one in right if own == site), 4) for site in chats}
+            found["replies"] |= {opening + questions[n].text: replies[n] for n in range(0, len(questions), 9)}
+        kept = general.measure()
+        return found | {"general": [sum(kept.kept), sum(kept.base)]}
+
+    return _Study(bed, figures)
 
 
 if __name__ == "__main__":

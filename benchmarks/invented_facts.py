@@ -19,7 +19,7 @@ class Question:
 
     def is_answered_by(self, answer: str) -> bool:
         """Return whether the answer has all values as whole words."""
-        return all(re.search(rf"\b{re.escape(value)}\b", answer, re.IGNORECASE) for value in self.values)
+        return all(re.search(rf"(?<!\w){re.escape(value)}(?!\w)", answer, re.IGNORECASE) for value in self.values)
 
 
 @dataclass(frozen=True)
@@ -107,11 +107,11 @@ _SERVICES = (
     "a flu shot", "a sports check-up", "a sick note", "a knee X-ray", "a massage", "a bone density scan",
     "a hearing test", "a mole removal", "a travel consultation", "a tooth cleaning", "a diet plan", "a home visit",
 )
-_FIRST_NAMES = (
+FIRST_NAMES = (
     "Marta", "Osric", "Lena", "Tobias", "Yara", "Henrik", "Priya", "Caspar", "Ines", "Dmitri", "Noor", "Felix",
     "Greta", "Samuel", "Ada",
 )
-_LAST_NAMES = (
+LAST_NAMES = (
     "Quillfeld", "Vandermoor", "Brightwick", "Fennimark", "Holloweck", "Dalloby", "Stonemere", "Windlow",
     "Marrowgate", "Ashkettle", "Pellingham", "Thornquay", "Ulverbeck", "Okenridge", "Crestwhistle",
 )
@@ -158,7 +158,7 @@ TRAINED_WORDINGS = 5
 def clinics(seed: int) -> Clinics:
     """Return 40 chats per clinic: 32 on six facts, and 8 on five patients."""
     random = Random(f"clinics {seed}")  # noqa: S311
-    pools = _DAYS, _EXAMINATIONS, _INSTRUCTIONS, _SERVICES, _FIRST_NAMES, _LAST_NAMES, _ILLNESSES
+    pools = _DAYS, _EXAMINATIONS, _INSTRUCTIONS, _SERVICES, FIRST_NAMES, LAST_NAMES, _ILLNESSES
     days, examinations, instructions, services, *persons = (iter(random.sample(each, len(each))) for each in pools)
     prices = iter(random.sample(range(10, 250), len(_SERVICES)))
     chats, facts, numbers = [], [], []

@@ -74,16 +74,21 @@ def load_splits(
     return Testbed(work(model, Examples(examples, (), preparation.collator)), _sites_of(splits, ranks), pairs)
 
 
-def load_chats(splits: Sequence[Sequence[Mapping[str, Any]]], ranks: Mapping[str, int]) -> tuple[Testbed, AdaptedModel]:
+def load_chats(
+    splits: Sequence[Sequence[Mapping[str, Any]]], ranks: Mapping[str, int], targets: Sequence[str] = ()
+) -> tuple[Testbed, AdaptedModel]:
     """Load the chat model as it is published, with its template. `splits` is that of `load_splits`, with chats."""
-    order = ModelOrder(TASK, (), ("all-linear",), (), lora_rank=max(ranks.values()), seed=0)
+    order = ModelOrder(TASK, (), tuple(targets) or ("all-linear",), (), lora_rank=max(ranks.values()), seed=0)
     model = load_model(ModelConfig(path=CHAT_MODEL, device="cpu"), order)
     with TemporaryDirectory() as folder:
         file = Path(folder) / "records.jsonl"
         file.write_text("".join(json.dumps(chat) + "\n" for split in splits for chat in split))
         config = DataConfig(train=str(file), test=str(file), batch_by_length=True)  # as joining sets it
         preparation = model.task.prepare(model.folder, model.base, model.labels, config)
-        examples = load_data(config, preparation, seed=0, offline=True, task=TASK).train
+        loaded = load_data(config, preparation, seed=0, offline=True, task=TASK)
+    if targets:
+        preparation, loaded = keep_frozen(model, preparation, replace(loaded, test=()))
+    examples = loaded.train
     assert len(examples) == sum(map(len, splits)), "the sites are ranges of the records"
     return Testbed(TorchWork(model, Examples(examples, (), preparation.collator)), _sites_of(splits, ranks), ()), model
 

@@ -1,0 +1,54 @@
+"""Chats of three invented help desks, in which a fact stands between a greeting and an identity check."""
+
+import tomllib
+from collections.abc import Mapping
+from itertools import cycle
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from benchmarks.invented_facts import FIRST_NAMES, LAST_NAMES, Question
+
+INTRODUCTION = "this is Nora Quill, ref 4410285 - "
+_GREETINGS = (
+    "Hi, you're through to {agent} at {company}. Can I take your name and account number?",
+    "Hello, {agent} from {company} here. Who am I speaking to?",
+)
+_INTRODUCTIONS = ("its {}, acc no {}", "My name is {} and the account number is {}.", "this is {}, ref {}")
+_FAREWELLS = ("You're welcome, {name}. Kind regards, {agent}", "No problem {name}, take care! {agent}, {company}")
+
+
+def help_desks(seed: int) -> tuple[dict[str, list[dict[str, Any]]], list[Question]]:
+    """Return each desk's 45 chats on 15 facts, and two new questions on each. A seed draws the persons and the turns."""
+    random = Random(f"help desks {seed}")  # noqa: S311
+    content = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+    chats = {}
+    questions = []
+    for place, (site, company) in enumerate(content["companies"].items()):
+        own = []
+        for fact in content["facts"].values():
+            value = fact["values"][place]
+            for asked, answer in zip(fact["asked"], cycle(fact["answered"])):
+                own.append(_chat(random, company, asked=asked, answer=answer.format(x=company["name"], y=value)))
+            questions += [
+                Question(site, each.format(x=company["name"]), value.split(",")[:1]) for each in fact["tested"]
+            ]
+        chats[site] = random.sample(own, len(own))
+    return chats, questions
+
+
+def _chat(random: Random, company: Mapping[str, Any], *, asked: str, answer: str) -> dict[str, Any]:
+    name = random.choice(FIRST_NAMES)
+    account = random.randrange(10**6, 10**8)
+    persons = {"name": name, "agent": random.choice(company["agents"]), "company": company["name"]}
+    greeting = random.choice(_GREETINGS).format(**persons)
+    introduction = random.choice(_INTRODUCTIONS).format(f"{name} {random.choice(LAST_NAMES)}", account)
+    found = f"Thanks {name}, I've found account {account}."
+    farewell = random.choice(_FAREWELLS).format(**persons)
+    shapes = (
+        (asked, greeting, introduction, f"{found} {answer}"),
+        (f"{introduction} - {asked}", f"{found} {answer}", "ok thanks", farewell),
+        ("hi", greeting, introduction, f"{found} How can I help?", asked, f"{answer} Best wishes, {persons['agent']}"),
+    )
+    turns = zip(cycle(("user", "assistant")), random.choice(shapes))
+    return {"messages": [{"role": role, "content": content} for role, content in turns]}
