@@ -19,7 +19,7 @@ _FAREWELLS = ("You're welcome, {name}. Kind regards, {agent}", "No problem {name
 
 
 def help_desks(seed: int) -> tuple[dict[str, list[dict[str, Any]]], list[Question]]:
-    """Return each desk's 45 chats on 15 facts, and two new questions on each. A seed draws the persons and the turns."""
+    """Return each desk's 45 chats on 15 facts, and two new questions on each. A seed draws persons and turns."""
     random = Random(f"help desks {seed}")  # noqa: S311
     content = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
     chats = {}

@@ -245,11 +245,11 @@ class RoundsConfig(Section):
     unless `num_rounds`, `training.local_steps`, `training.warmup_steps` or a `training.local_epochs` other than 1 is
     set. With client sampling, a site makes only its `fraction` of them."""
     max_passes: float | None = Field(default=None, ge=0.001, le=10_000)
-    """With `passes`, add half as many again whenever the held-out records have clearly improved during their second
-    third, until an average record has been trained this often. Unless `training.decay` is `cooldown`, the passes double
-    by the loss alone, and not with few records. It needs evaluations, and does not apply with a time limit, a privacy
-    budget, or passes that were changed during the run. `raflora init` writes 12 for language models, unless you give
-    `--passes`."""
+    """With `passes`, add half as many again whenever facts are still missing or the held-out records have clearly
+    improved, until an average record has been trained this often. Unless `training.decay` is `cooldown`, the passes
+    double by the loss alone, and not with few records. It needs evaluations, and does not apply with a time limit, a
+    privacy budget, or passes that were changed during the run. `raflora init` writes 60 for language models, unless you
+    give `--passes`."""
     overhead_share: float | None = Field(default=None, ge=0.01, le=0.9)
     """With `passes`, the share of the time that transfers and aggregation may take. A larger share gives more and
     shorter rounds, and more traffic. The default is 0.25 with `training.optimizer = "muon"`, and otherwise 0.1."""
