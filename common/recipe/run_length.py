@@ -12,7 +12,7 @@ from raflora.common.recipe.round_plan import blocks_per_part
 USUAL_LEARNING_RATE = 1e-3  # what `raflora init` writes for a language model; only this one is raised
 GROWTH = 1.5  # of the passes, so that the next decision comes where the run would have ended
 PLATEAU_RECORDS = 24_000  # trained in a run up to whose length missing facts add passes even without progress
-USUAL_REPEATS = 12  # of a record, for which a short run's rate is chosen
+USUAL_REPEATS = 12  # of a record, for which a short run's rate is chosen, and beyond which only facts add passes
 _USUAL_RECORDS = 20 * 256  # trained in a run from whose length on `rate_in_long_run` lowers the rate
 _MAX_RATE_FACTOR = 3.0  # above it, a round counts as likely to diverge
 

@@ -7,7 +7,7 @@ docs/decisions/0045 and 0061 have the reasons.
 from dataclasses import dataclass, replace
 from itertools import accumulate
 
-from raflora.common.recipe.run_length import PLATEAU_RECORDS, repeats_per_pass
+from raflora.common.recipe.run_length import PLATEAU_RECORDS, USUAL_REPEATS, repeats_per_pass
 from raflora.common.reports.knowledge import FACT_COUNTS, Knowledge
 from raflora.common.telemetry.metric_names import LOSS, TOKEN_ACCURACY, WHOLE_ANSWERS
 from raflora.coordinator.federation.rounds import RoundRecord
@@ -61,15 +61,18 @@ def improvement_in(state: State) -> Improvement | None:
     """Return what the second third of the current passes has left to learn. None also if that is not known yet."""
     planning = state.known_rules.planning
     passes = state.training and state.training.passes
-    if not (planning and passes) or (compared := _compared(state)) is None:
+    if not (planning and state.training and passes) or (compared := _compared(state)) is None:
         return None
     before, latest = compared
     known = latest.knowledge
-    if known.lacks_facts and _is_short(state, passes):  # facts are learned suddenly, after a plateau
+    records = records_in(state)
+    repeats = passes * repeats_per_pass(records, planning.epoch_parts, state.training.batch_size)
+    if known.lacks_facts and repeats * sum(records) < PLATEAU_RECORDS:  # facts come suddenly, after a plateau
         return Improvement(latest.number, _few_facts(known))
     needed = _FALL_PER_PASS * (passes / 3 if planning.trains_until_learned else 1)
     errors = [_MISSED_FACTS] if known.missed > _FEW_MISSED and known.leads(before.knowledge) else []
-    if not all(each.of(latest, state) > each.of(before, state) for each in (_LOSS, _WRONG_TOKENS)):
+    is_worse = all(each.of(latest, state) > each.of(before, state) for each in (_LOSS, _WRONG_TOKENS))
+    if not is_worse and (repeats < USUAL_REPEATS or FACT_COUNTS not in latest.sums):  # only facts need more
         of_answers = (_WRONG_ANSWERS,) if known.num_facts else (_WRONG_TOKENS, _WRONG_ANSWERS)
         errors += (*of_answers, _LOSS) if planning.trains_until_learned else (_LOSS,)
     for error in errors:
@@ -104,14 +107,6 @@ def unfinished_learning(state: State) -> Improvement | None:
 
 def _few_facts(known: Knowledge) -> str:
     return f"the adapter knew only {known.num_known:,} of {known.num_facts:,} facts"
-
-
-def _is_short(state: State, passes: float) -> bool:
-    planning = state.known_rules.planning
-    assert planning is not None and state.training is not None, "the run has passes"  # noqa: S101, PT018
-    records = records_in(state)
-    repeats = repeats_per_pass(records, planning.epoch_parts, state.training.batch_size)
-    return passes * repeats * sum(records) < PLATEAU_RECORDS
 
 
 def _compared(state: State) -> tuple[RoundRecord, RoundRecord] | None:

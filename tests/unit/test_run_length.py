@@ -170,6 +170,10 @@ def test_a_long_run_needs_progress_to_go_on():
     assert passes_of(run_knowing(lambda passes: min(1, passes / 12), sites=LARGE))[-1] > 15
 
 
+def test_a_falling_loss_adds_no_passes_beyond_twelve_trainings_of_a_record():
+    assert passes_of(run_knowing(lambda _: 1.0, lambda passes: 100 * 0.9**passes)) == [4.5]
+
+
 def test_a_few_stubborn_facts_add_no_passes():
     assert not passes_of(run_knowing(lambda _: 0.85))
 
