@@ -173,6 +173,7 @@ def _costs(state: State) -> dict[str, Any]:
         "passes": state.training and state.training.passes,
         "megabytes": round(traffic / 1e6, 1),
         "clipped": sum(len(each["report"]["clipping"]["clipped"]) for each in reports),
+        "missed_facts": {r.number: round(r.knowledge.missed, 3) for r in state.history if r.knowledge.num_facts},
         "losses": {r.number: round(scores_of(r).federated.metrics[LOSS], 4) for r in state.history if r.evaluations},
     }
 
