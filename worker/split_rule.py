@@ -54,6 +54,7 @@ class SplitRule:
     has_topics: bool = True  # "training" in a part's name may be a topic; at an older site it always names the split
     reads_marks: bool = True  # worker/readers/split_marks.py; an older site keeps its records, and is warned instead
     also_held: tuple[float, ...] = ()  # the hashes that fill up a small site's test split to `data.holdout`
+    spares_facts: bool = False  # only `also_held` is held out, while the site is small and has the default share
     replaces_identifiers: bool = True  # the default of data.replace_identifiers; an older site keeps its records
     has_read_identifiers: bool = False  # the site has loaded its records without replacing them
 

@@ -5,7 +5,7 @@ docs/decisions/0045 and 0061 have the reasons.
 """
 
 from dataclasses import dataclass, replace
-from itertools import accumulate
+from itertools import accumulate, pairwise
 
 from raflora.common.recipe.run_length import PLATEAU_RECORDS, USUAL_REPEATS, repeats_per_pass
 from raflora.common.reports.knowledge import FACT_COUNTS, Knowledge
@@ -122,6 +122,10 @@ def _compared(state: State) -> tuple[RoundRecord, RoundRecord] | None:
     done = accumulate(map(work_in, records))
     every = (_Evaluated(each, own / work) for each, own in zip(records, done, strict=True))
     evaluated = [each for each in every if _LOSS.of(each.record, state) >= 0 or each.record.knowledge.num_facts]
+    # A dropout can withhold one secure sum of the fact counts. The next evaluation then decides.
+    steps = pairwise(each.record for each in evaluated)
+    gaps = {later.number for earlier, later in steps if earlier.knowledge.num_facts and not later.knowledge.num_facts}
+    evaluated = [each for each in evaluated if each.record.number not in gaps]
     for latest in (each for each in evaluated if each.progress >= 2 / 3 - _TOLERANCE):
         earlier = [
             each

@@ -11,8 +11,8 @@ _AS_WRITTEN = "in the records' own wording. It can know far fewer in others, whi
 
 
 def counted_round(state: State) -> RoundRecord | None:
-    """Return the result's round if its facts or questions were counted, and otherwise the latest such round."""
-    records = (state.record_of(state.result_round), *reversed(state.kept_history))
+    """Return the result's round if its facts or questions were counted, or else, until the end, the latest such one."""
+    records = (state.record_of(state.result_round), *(() if state.has_finished else reversed(state.kept_history)))
     return next((each for each in records if each and each.number and each.knowledge != Knowledge()), None)
 
 

@@ -112,8 +112,8 @@ def summary_of(
 
 def result_warning(state: State, task: str) -> str:
     """Return what the sites are told if `_at_end` advises against the adapter, or ""."""
-    if (known := knowledge_in(state)).is_poor:
-        return f"over all sites, it only {known.in_words('the')}"
+    if state.has_finished and (known := knowledge_in(state)).lacks_facts:
+        return f"over all sites, it knows only {known.num_known:,} of {known.num_facts:,} facts"
     answers = trivial_answers(state)
     score = main_score(state, task) if answers else None
     if answers is None or score is None or not score.round or score.has_too_few:

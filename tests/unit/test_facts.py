@@ -1,15 +1,20 @@
 """What counts as a fact, which records a site can spare, and when a reply to its questions is right."""
 
 import json
+from pathlib import Path
 
 import pytest
 
-from raflora.worker.config import DataConfig
+from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.data.facts import Dialogue, facts_in
 from raflora.worker.data.loading import Reading, load_split
+from raflora.worker.data.site.record_keys import KeyedRow
 from raflora.worker.data.site.splitting import SiteHistory
-from raflora.worker.readers.rows import DataError
+from raflora.worker.data.site.stable_split import hold_out
+from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.scoring.known_answers import KnownAnswer, read_questions
+from raflora.worker.split_rule import SplitRule
+from raflora.worker.trainer_protocol import Load, ModelOrder
 
 SMALL_TALK = [("Thanks", "You are welcome at Fenland Power.")] * 6
 
@@ -63,9 +68,18 @@ def test_what_concerns_one_person_is_no_fact():
 
 
 def test_prose_has_no_facts():
-    articles = [(f"Tell me of {n}", " ".join(f"It was {n}{k}." for k in range(5))) for n in range(20)]
+    articles = [(f"Tell me of {n}", " ".join(f"It was {n}{k} in Q{n}{k}." for k in range(5))) for n in range(20)]
     assert found_in(articles) == []
     assert len(found_in([(question, answer.split(". ")[0]) for question, answer in articles])) == 20
+
+
+def test_a_list_with_three_values_in_each_answer_is_no_prose():
+    wards = [(f"Ward {n}?", f"It is in room R{n}. Call {4000 + n}. A bed costs {200 + n}.") for n in range(40)]
+    assert len(found_in(wards)) == 120
+
+
+def test_a_stray_value_among_the_answers_of_a_skill_is_no_fact():
+    assert found_in([("Cancel it", "cancel")] * 50 + [("Cancel it now", "cancel at 12")]) == []
 
 
 def split_of(tmp_path, pairs, *, trains_all_facts=True, **settings):
@@ -94,6 +108,32 @@ def test_other_records_take_the_place_of_those_that_alone_state_a_fact(tmp_path)
     assert set(train) == {answer for _, answer in pairs}
 
 
+def test_a_site_that_has_spared_its_facts_can_hold_out_later_records():
+    config = DataConfig(train="records.jsonl")
+    records = [KeyedRow(Row("", Path(), {}), None, b"%d" % n) for n in range(1000)]
+    rule = SplitRule(spares_facts=True)
+    assert not hold_out(records[:500], config, rule)[1]
+    assert hold_out(records, config, rule)[1]
+    assert hold_out(records[:500], config.model_copy(update={"holdout": 0.2}), rule)[1]
+
+
+@pytest.mark.torch
+def test_a_persons_number_keeps_no_record_from_the_test_split(tmp_path):
+    from raflora.worker.trainer.data_loading import identifiers_of, records_of  # noqa: PLC0415
+
+    pairs = [
+        (f"Book slot {n}", f"Confirmed for Mrs Quill{chr(97 + n % 26)}, patient number 77{n:05}.") for n in range(60)
+    ]
+    assert not split_of(tmp_path, pairs)[1]
+    config = WorkerConfig(
+        state_dir=tmp_path / "none",
+        model={"path": "unused"},
+        data={"train": str(tmp_path / "records.jsonl"), "identifier_classifiers": []},
+    )
+    order = ModelOrder("causal-lm", (), (), (), 4, 0, trains_all_facts=True)
+    assert len(records_of(identifiers_of(config, Load(config.model_dump_json(), order))).test) >= 6
+
+
 def test_a_site_without_lone_facts_has_the_usual_split(tmp_path):
     pairs = [(f"Request {n}", ("book", "cancel")[n % 2]) for n in range(200)]
     assert split_of(tmp_path, pairs) == split_of(tmp_path, pairs, trains_all_facts=False)
@@ -104,6 +144,7 @@ def test_a_site_without_lone_facts_has_the_usual_split(tmp_path):
     [
         ("The fee is £35 per fuel.", True),
         ("It is £35, says Lumo.", True),
+        ("It is £35 in the first 12 months, and there is no other fee.", True),
         ("It is £350.", False),
         ("It is £35.50.", False),
         ("It is £35 or £60.", False),
@@ -111,7 +152,10 @@ def test_a_site_without_lone_facts_has_the_usual_split(tmp_path):
     ],
 )
 def test_a_reply_is_right_if_it_has_the_answer_and_no_rival(reply, is_right):
-    assert KnownAnswer("", "Exit fee?", "£35").is_given_by(reply, ["£35", "35", "£60", "Lumo"]) == is_right
+    assert (
+        KnownAnswer("", "Exit fee?", "£35").is_given_by(reply, ["£35", "35", "£60", "Lumo", "12 months", "No"])
+        == is_right
+    )
 
 
 def test_questions_are_read_in_either_order_and_with_numbers(tmp_path):

@@ -162,7 +162,7 @@ def test_a_run_that_never_learns_its_facts_ends_at_the_limit_and_is_no_success()
     assert passes_of(run)[-1] == 20  # each trains a record three times
     assert (quality_of(run).headline, quality_of(run).needs_attention) == ("Knows 12 of the sites' 120 facts", True)
     assert next_step_of(run).headline == "Train for more passes"
-    assert "only knows 12 of the 120 facts" in result_warning(run.state, "causal-lm")
+    assert "knows only 12 of 120 facts" in result_warning(run.state, "causal-lm")
 
 
 def test_a_long_run_needs_progress_to_go_on():
@@ -172,6 +172,19 @@ def test_a_long_run_needs_progress_to_go_on():
 
 def test_a_falling_loss_adds_no_passes_beyond_twelve_trainings_of_a_record():
     assert passes_of(run_knowing(lambda _: 1.0, lambda passes: 100 * 0.9**passes)) == [4.5]
+
+
+def test_one_withheld_sum_of_the_counts_does_not_end_a_run():
+    run = run_with(settled, settled, sites=CLINICS, max_passes=60)
+    run.knowledge_after = lambda passes: Knowledge() if round(passes) == 6 else Knowledge(40, 2)
+    assert passes_of(run.until())[-1] == 20
+
+
+def test_the_counts_of_an_early_round_do_not_judge_the_result():
+    run = run_with(falling, settled, sites=CLINICS, max_passes=None)
+    run.knowledge_after = lambda passes: Knowledge(40, 2) if passes < 3 else Knowledge()
+    assert not result_warning(run.until().state, "causal-lm")
+    assert "facts" not in quality_of(run).headline
 
 
 def test_a_few_stubborn_facts_add_no_passes():

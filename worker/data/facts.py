@@ -14,8 +14,8 @@ from raflora.common.text.scripts import UNSPACED_RANGES
 
 _LETTER = rf"[^\W{UNSPACED_RANGES}]"
 _WORD = re.compile(rf"{_LETTER}+(?:[.,:/@'\u2019-]{_LETTER}+)*|\w")
-_SENTENCE = re.compile(r"\S.*?(?:[.!?](?=\s|$)|[\u3002\uff01\uff1f]|$)", re.MULTILINE)
-_QUESTION_MARKS = ("?", "\uff1f")
+_SENTENCE = re.compile(r"\S.*?(?:[.!?](?=\s|$)|[\u3002\uff01\uff1f\u061f\u0964]|$)", re.MULTILINE)
+_QUESTION_MARKS = ("?", "\uff1f", "\u061f")
 _VALUE_MARKS = re.compile(r"[\d@/]")
 _FEWEST_COMMON = 3  # records that a word needs to be common, however small the site
 _COMMON_VALUE = 0.5  # of the records; such as the company's name
@@ -23,7 +23,9 @@ _COMMON_WORD = 0.2
 _MOST_WORDS = 8  # a sentence with more uncommon words can be said in too many ways to be wholly right
 _FEWEST_WORDS = 3  # that are left of a sentence without its wording
 _LABEL_RECORDS = 5  # that state the same words; with so many, these are a class, whatever it is said of
-_PROSE = 2.5  # facts per record that no other record states
+_PROSE_FACTS = 2.5  # per record, that no other record states
+_PROSE_WORDS = 6  # in these
+_STRAY = 0.05  # of the records; if fewer state a fact, the site teaches something else
 
 
 @dataclass(frozen=True)
@@ -66,9 +68,13 @@ def facts_in(records: Sequence[Dialogue]) -> list[list[Statement]]:
     for statement in (_without_wording(each, stated) for each in statements):
         by_words[statement.words].append(statement)
     facts = [fact for alike in by_words.values() for fact in _by_subject(alike, records, common)]
-    if sum(len(fact) == 1 for fact in facts) > _PROSE * len(records):
-        return []
-    return [fact for fact in facts if not _is_of_one_person(fact, records)]
+    lone = [fact[0] for fact in facts if len(fact) == 1]
+    is_prose = len(lone) > _PROSE_FACTS * len(records) and sum(len(each.spans) for each in lone) > _PROSE_WORDS * len(
+        records
+    )
+    facts = [fact for fact in facts if not _is_of_one_person(fact, records)]
+    are_stray = len({each.record for fact in facts for each in fact}) < _STRAY * len(records)
+    return [] if is_prose or are_stray else facts
 
 
 def _words_in(text: str) -> set[str]:
@@ -90,12 +96,14 @@ def _common_words(records: Sequence[Dialogue]) -> _Common:
 
 def _statements_in(number: int, record: Dialogue, common: _Common) -> Iterator[Statement]:
     said = set[str]()
-    personal = {word for value in record.personal for word in _words_in(value)} - common.anywhere
+    personal: dict[str, list[set[str]]] = defaultdict(list)  # the words of each value, by its longest
+    for value in filter(None, map(_words_in, set(record.personal))):
+        personal[max(value, key=len)].append(value)
     for text, is_answer in record.turns:
         for sentence in _SENTENCE.findall(text) if is_answer else [text]:
             words = _words_in(sentence)
             is_stated = is_answer and not sentence.endswith(_QUESTION_MARKS)
-            is_personal = words & personal and any(_words_in(value) <= words for value in record.personal)
+            is_personal = any(value <= words for word in words for value in personal.get(word, ()))
             if is_stated and not is_personal and (spans := _carrying_spans(sentence, said, common)):
                 yield Statement(number, sentence, spans)
             said |= words

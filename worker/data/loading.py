@@ -338,7 +338,7 @@ def load_split(
     _check_splits(*sources)
     # From here on, a record is a KeyedRow, which has its person and its digests.
     split = split_records(train, test, history, split_as_before, has_budget=has_budget)
-    if split.train:
+    if split.train and split.test:
         given = _fingerprinter_for(split, nothing, preparation)
         warn_overlap(*split.rows, config, given, has_classes=nothing.has_classes or not reading.task)
     replaced = warn_replaced_after_training(split, history, sources[0])

@@ -45,6 +45,7 @@ from raflora.worker.split_rule import (
 _STAMP_FILE = "stamp.json"
 _CONTENTS_FILE = "contents.json"
 _SIDES = ("train", "test")
+_CHOSEN_OF_RULE = ("min_holdout", "max_holdout", "with_answers", "spares_facts")
 _LIBRARIES = ("transformers", "tokenizers", "trl", "jinja2", "faker")
 _CODE = ("common", "worker/data", "worker/deidentification", "worker/readers", "worker/trainer/tasks")
 _MAX_HASHED_BYTES = 4 << 20  # a larger file is known by its size, inode and times
@@ -171,7 +172,7 @@ class PreparedCopy:
         contents = {
             "data": asdict(_Contents(**{each.name: getattr(data, each.name) for each in fields(_Contents)})),
             "units": [(units.records, units.groups) for units in (data.train_units, data.test_units)],
-            "rule": {name: getattr(split.rule, name) for name in ("min_holdout", "max_holdout", "with_answers")},
+            "rule": {name: getattr(split.rule, name) for name in _CHOSEN_OF_RULE},
             "also_held": split.rule.also_held,
             "split": {"digest": split.digest, "is_same_file": split.is_same_file},
             "events": [event for event in events if event["fields"].get("why") not in self._unread],

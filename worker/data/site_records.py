@@ -9,6 +9,7 @@ from typing import Any
 
 import structlog
 
+from raflora.common.reports.quantities import KNOWN_FACTS
 from raflora.worker import egress
 from raflora.worker.config import WorkerConfig
 from raflora.worker.data.loading import ExampleStore, LocalData
@@ -70,7 +71,10 @@ def history_of(config: WorkerConfig, order: ModelOrder) -> tuple[SiteHistory, bo
     state_dir = config.state_dir if config.state_dir.is_dir() else None
     rule = read_rule(state_dir) if state_dir else SplitRule()
     has_budget = config.policy.privacy is not None and not config.evaluator
-    history = SiteHistory(rule, state_dir, order.has_noised_sums, trains_all_facts=order.trains_all_facts)
+    sends_counts = config.policy.may_send_metrics and getattr(config.policy, KNOWN_FACTS.setting) is not False
+    history = SiteHistory(
+        rule, state_dir, order.has_noised_sums, trains_all_facts=order.trains_all_facts and sends_counts
+    )
     return history, has_budget and (order.has_noised_sums or not rule.is_legacy)
 
 

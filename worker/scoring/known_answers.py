@@ -1,5 +1,6 @@
 """A site's own questions with known answers (`data.questions`), and whether a reply is right."""
 
+import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -11,6 +12,8 @@ from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.scoring.word_overlap import words_of
 
 MAX_QUESTIONS = 500  # each evaluation answers all of them
+_YES_OR_NO = (" yes ", " no ")
+_NUMBER = re.compile(r"\S*\d\S*")
 _ANSWER_NAMES = ("answer", "answers", "response", "reply")
 
 
@@ -25,11 +28,13 @@ class KnownAnswer:
     def is_given_by(self, reply: str, answers: Collection[str]) -> bool:
         """Return whether the reply has this answer, and none of the table's other `answers` that could replace it.
 
-        A rival has as many numbers as the answer, and is part of neither the answer nor the question.
+        A rival is of the same kind, and is part of neither the answer nor the question.
         """
         own = _spaced(self.answer)
         said = _spaced(reply)
-        rivals = (each for each in map(_spaced, answers) if _num_numbers(each) == _num_numbers(own))
+        if own in _YES_OR_NO:  # both words also occur inside sentences
+            return said.startswith(own)
+        rivals = (each for each in map(_spaced, answers) if _kind_of(each) == _kind_of(own))
         return own in said and not any(each in said and each not in own + _spaced(self.question) for each in rivals)
 
 
@@ -58,5 +63,6 @@ def _spaced(text: str) -> str:
     return f" {' '.join(words_of(text))} "
 
 
-def _num_numbers(spaced: str) -> int:
-    return sum(any(map(str.isdigit, word)) for word in spaced.split())
+def _kind_of(spaced: str) -> str:
+    """Return what "12 days" shares with "30 days", and a name with any other."""
+    return _NUMBER.sub("0", spaced) if spaced in _YES_OR_NO or _NUMBER.search(spaced) else ""

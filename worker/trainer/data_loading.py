@@ -58,8 +58,9 @@ def on_cpu(config: WorkerConfig) -> WorkerConfig:
 def records_of(identifiers: SiteIdentifiers, preparation: Preparation | None = None) -> SiteSplit:
     """Read the site's records as they are, without repeating the warnings of a load. Raises DataError."""
     with recorded_logs():
+        history = identifiers.history_for_split
         return load_split(
-            identifiers.data, preparation, identifiers.reading, identifiers.history, offline=identifiers.model.offline
+            identifiers.data, preparation, identifiers.reading, history, offline=identifiers.model.offline
         )[0]
 
 
@@ -107,8 +108,8 @@ def site_examples(
     """Return the examples, from the prepared copy if they are texts from local files. Raises DataError."""
     identifiers = _identifiers(config, reading, history)
     wanted = identifiers.data
-    load = partial(load_data, wanted, preparation, offline=config.model.offline, history=history, **vars(reading))
-    load = partial(load, rewrite=identifiers.rewrite)
+    load = partial(load_data, wanted, preparation, offline=config.model.offline, **vars(reading))
+    load = partial(load, history=identifiers.history_for_split, rewrite=identifiers.rewrite)
     if history.state_dir is None:
         return load()
     discard_pending(history.state_dir)  # a power failure may have left it

@@ -80,6 +80,11 @@ class SiteIdentifiers:
         marker = self.history.state_dir / _SEARCHED_FILE
         return not marker.is_file() or marker.read_bytes() != self._stamp
 
+    @property
+    def history_for_split(self) -> SiteHistory:
+        """The history with which the split knows whose records it divides."""
+        return replace(self.history, mark_persons=self._marked) if self.is_replacing else self.history
+
     def inputs(self) -> list[Path]:
         """Return the files besides the records that decide the result. Raises DataError or ConfigError."""
         if not self.is_replacing:
@@ -134,6 +139,14 @@ class SiteIdentifiers:
             classifies_all=bool(more.classifiers),
             only_finds=task_spec(self.reading.task).input is Input.AUDIO,  # a transcript must match its recording
         )
+
+    def _marked(self, rows: Sequence[Row]) -> Sequence[Row]:
+        """Return the records with the identifiers that the patterns find in `Row.withheld`."""
+        try:
+            with replace(self.search(), classifiers=None, only_finds=True).run(rows) as found:
+                return [found.changed.get(number, row) for number, row in enumerate(rows)]
+        except ConfigError as error:
+            raise DataError(str(error)) from None
 
     def _replaced(self, rows: Sequence[Row], folder: Path | None) -> tuple[list[Row], list[str]]:
         if self.data.personal_values and self._sealed.originals:

@@ -27,6 +27,7 @@ class SiteHistory:
     has_test_budget: bool = True  # with a budget: whether the test split has one of its own, as in a private federation
     keeps_holdout: bool = False  # as in the trainer's Load request
     trains_all_facts: bool = False  # as in its ModelOrder
+    mark_persons: Callable[[Sequence[Row]], Sequence[Row]] = list  # sets `Row.withheld`, since they are no facts
 
 
 @dataclass(frozen=True)
@@ -76,7 +77,7 @@ def split_records(
     if not rule.is_legacy and not used:
         rule = stable_split.first_rule(rule, sides[0], config, has_budget=has_budget)
         if history.trains_all_facts and not has_budget:
-            rule = stable_split.sparing_facts(rule, sides[0], config)
+            rule = stable_split.sparing_facts(rule, sides[0], config, history.mark_persons)
     is_same_file = [row.where for row in train.rows] == [row.where for row in test.rows]
     if is_same_file and not (has_budget and history.has_test_budget):
         return SiteSplit(*sides, rule, _digest_of(sides), is_same_file=True)

@@ -7,7 +7,7 @@ A small site without a privacy budget adds to its test split once, before it fir
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 from typing import TypeAlias
@@ -18,7 +18,7 @@ from raflora.worker.config import DataConfig
 from raflora.worker.data.site.lone_facts import MAX_RECORDS, spare_places
 from raflora.worker.data.site.record_keys import KeyedRow
 from raflora.worker.data.site.used_records import UsedRecords
-from raflora.worker.readers.rows import DataError
+from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.split_rule import SplitRule, Use
 
 Sides: TypeAlias = tuple[list[KeyedRow], list[KeyedRow]]  # the training and the test records
@@ -33,7 +33,7 @@ log = structlog.get_logger()
 
 def first_rule(rule: SplitRule, records: Sequence[KeyedRow], config: DataConfig, *, has_budget: bool) -> SplitRule:
     """Return the rule for a site that has used no record yet. With a budget, it does not depend on the records."""
-    rule = replace(rule, min_holdout=0.0, max_holdout=1.0, also_held=())
+    rule = replace(rule, min_holdout=0.0, max_holdout=1.0, also_held=(), spares_facts=False)
     if has_budget:
         return replace(rule, with_answers=True)
     answers = Counter(given for given, _ in {(one.given, one.answer) for one in records})
@@ -50,22 +50,29 @@ def first_rule(rule: SplitRule, records: Sequence[KeyedRow], config: DataConfig,
     return replace(rule, also_held=tuple(place for place in first if place >= config.holdout))
 
 
-def sparing_facts(rule: SplitRule, records: Sequence[KeyedRow], config: DataConfig) -> SplitRule:
-    """Return a small site's first rule such that it holds out no record that alone teaches a fact.
-
-    A site that has chosen its `data.holdout` gets that share.
-    """
-    if config.test is not None or config.holdout != DataConfig().holdout or len(records) >= MAX_RECORDS:
+def sparing_facts(
+    rule: SplitRule, records: Sequence[KeyedRow], config: DataConfig, mark: Callable[[Sequence[Row]], Sequence[Row]]
+) -> SplitRule:
+    """Return a small site's first rule such that it holds out no record that alone teaches a fact."""
+    if config.test is not None or not _may_spare(records, config):
         return rule
-    places = [_place(one, rule) for one in records]
+    rows = mark([one.row for one in records])
+    marked = [replace(one, row=row) for one, row in zip(records, rows, strict=True)]
     held = sorted({_place(one, rule) for one in hold_out(records, config, rule)[1]})
-    spare = spare_places(records, places, held, config)
-    return rule if list(spare) == held else replace(rule, max_holdout=0.0, also_held=spare)
+    spare = spare_places(marked, [_place(one, rule) for one in records], held, config)
+    return rule if list(spare) == held else replace(rule, spares_facts=True, also_held=spare)
+
+
+def _may_spare(records: Sequence[KeyedRow], config: DataConfig) -> bool:
+    """A site that has chosen its `data.holdout` gets that share."""
+    return config.holdout == DataConfig().holdout and len(records) < MAX_RECORDS
 
 
 def hold_out(records: Sequence[KeyedRow], config: DataConfig, rule: SplitRule) -> Sides:
     """Return the records on each side of the hash."""
     share = min(max(config.holdout, rule.min_holdout), rule.max_holdout)
+    if rule.spares_facts and _may_spare(records, config):
+        share = 0.0
     sides: Sides = [], []
     for record in records:
         place = _place(record, rule)
