@@ -92,6 +92,7 @@ def _of_0_11_0(*changes):
     return _of_0_10_0({"rounds": {"max_passes": 12}, "training": {"decay": "cooldown"}}, *changes)
 
 
+_UNTIL_LEARNED = {"rounds": {"max_passes": 60}}
 _PRIVATE = {
     "model": SETTINGS_OF_0_8_9["model"],
     "adapter": {"target_modules": ["q_proj", "down_proj"], "global_rank": 4},
@@ -118,6 +119,9 @@ CASES = {  # the sites' records, and the settings
     "0.11.0, secure, few records": (_UNEQUAL, _of_0_11_0({"aggregation": _SECURE})),
     "0.11.0, large model": (_UNEQUAL, _of_0_11_0({"aggregation": _SUMS})),
     "0.11.0, uncompressed": (_UNEQUAL, _of_0_11_0(_UNCOMPRESSED, {"rounds": {"max_passes": None}})),
+    "0.12.0": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED)),
+    "0.12.0, secure, few records": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED, {"aggregation": _SECURE})),
+    "0.12.0, large model": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED, {"aggregation": _SUMS})),
 }
 _NUM_RECORDS = 216
 _VALIDATION = 4  # records per site, where a case is evaluated

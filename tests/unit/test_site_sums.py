@@ -49,7 +49,9 @@ HANDSHAKE = HandshakeResult(
     wants_reports=True,
     wants_sums=("calibration", "leakage", "input_moments", "basis_sketch"),
 )
-OF_CHATS = replace(HANDSHAKE, model=replace(MODEL, task="causal-lm"), wants_sums=("answer_scores", "loss_spread"))
+OF_CHATS = replace(
+    HANDSHAKE, model=replace(MODEL, task="causal-lm"), wants_sums=("answer_scores", "loss_spread", "fact_counts")
+)
 SWITCHED_NAMES = tuple(one.name for one in SWITCHED)
 
 
