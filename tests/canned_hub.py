@@ -21,11 +21,14 @@ class CannedHub:
     tokens: set[str] = field(default_factory=set)
     asked: list[str] = field(default_factory=list)
     address: str = ""
+    is_private: bool | None = None  # None: the repository does not exist yet
 
     def answer(self, path: str, body: bytes) -> dict[str, Any]:
         """Return the response to a POST."""
         if path == "/api/repos/create":
-            self.created.append(json.loads(body))
+            self.created.append(asked := json.loads(body))
+            if self.is_private is None:
+                self.is_private = asked.get("visibility") == "private" or asked.get("private") is True
             return {"url": f"{self.address}/ada/moods", "name": "ada/moods"}
         if re.fullmatch(r"/api/models/ada/moods/preupload/main", path):
             # Small enough for a plain commit; large files would go to a store of their own.
@@ -53,7 +56,7 @@ def serving_hub(hub: CannedHub) -> Iterator[str]:
             self._send(json.dumps(hub.answer(self.path, body)).encode())
 
         def do_GET(self) -> None:
-            self._send(b"{}")
+            self._send(json.dumps({"id": "ada/moods", "private": hub.is_private}).encode())
 
         def _send(self, content: bytes) -> None:
             hub.asked.append(f"{self.command} {self.path}")

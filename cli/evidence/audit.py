@@ -42,7 +42,7 @@ from raflora.common.text.disclosure import SHARED_NOISE
 from raflora.common.transport.connection import reach
 from raflora.v1 import admin_pb2, admin_pb2_grpc
 from raflora.worker import egress
-from raflora.worker.agent.identifier_results import record_identifier_test
+from raflora.worker.agent.identifier_results import record_identifier_test, record_verdict
 from raflora.worker.agent.local_audit import Audit, Export, Order, measure_at_site
 from raflora.worker.agent.personalization.history import TrainingHistory, read_history, with_opt_outs_of
 from raflora.worker.agent.personalization.site_model import changes_since, global_copy, site_model
@@ -256,6 +256,8 @@ async def _measure(settings: WorkerConfig, past: TrainingHistory, order: Order) 
         raise Failed(f"the trainer failed: {error}{advice}") from None
     if order.given and found.recitation:
         record_identifier_test(settings.state_dir, order.given.digest, found.recitation)
+    elif order.given and found.measured and not task_spec(past.federation.load.order.task).writes_text:
+        record_verdict(settings.state_dir, order.given.digest, found.findings.verdict)
     return found
 
 

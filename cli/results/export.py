@@ -36,8 +36,8 @@ from raflora.cli.results.loading import (
 )
 from raflora.cli.results.origin import Origin, origin_of, read_origin
 from raflora.cli.results.preprocessing import preprocessing_warnings, write_into_merged, write_template_with_defaults
-from raflora.cli.results.privacy_section import privacy_warnings
 from raflora.cli.results.report import ExportResult, Usage, as_json, lines_of
+from raflora.cli.results.sharing import Accept, audit_lines, check_may_leave, findings_on, read_source, recorded_risks
 from raflora.cli.results.vllm import (
     ACCEPTED_RANKS,
     Server,
@@ -69,8 +69,6 @@ from raflora.common.tasks import task_spec
 from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
-from raflora.worker.agent.auth.identity import has_had_worker
-from raflora.worker.agent.identifier_results import identifier_test_lines
 from raflora.worker.agent.personalization.site_model import site_model
 from raflora.worker.config import ModelConfig, WorkerConfig
 from raflora.worker.data.loading import read_first
@@ -150,8 +148,8 @@ class HubOptions:
 
     push_to: str | None = None
     """Upload to USER/REPOSITORY on the Hugging Face Hub, using your login."""
-    private: bool = False
-    """Make the Hub repository private if it is newly created."""
+    private: Annotated[bool | None, Parameter(negative="--public")] = None
+    """By default, only a private repository is created or uploaded to. --public allows a public one."""
 
 
 @dataclass(frozen=True)
@@ -175,6 +173,7 @@ async def export(
     ] = None,
     base: BaseModelOptions = BaseModelOptions(),
     hub: HubOptions = HubOptions(),
+    accept: Accept = (),
     overwrite: Annotated[bool, Parameter(help="Allow a non-empty FOLDER. Unrelated files in it are kept.")] = False,
     format: Annotated[Format, Parameter(help="The output format.")] = "table",
     connection: Connection = Connection(),
@@ -192,19 +191,23 @@ async def export(
     else:
         published = await _from_coordinator(connection, form, best=best, beside=folder)
     _check_form(form, published.origin)
+    source = read_source(from_) if from_ else None
+    findings = findings_on(published.origin, source, is_sent=hub.push_to is not None)
+    check_may_leave(findings, accept)
+    published = replace(published, origin=replace(published.origin, accepted_risks=recorded_risks(findings)))
     if form.merged and base.model is None and from_ is not None:
         base = replace(base, model=named_base(from_, published.origin))
     elif base.model is None and base.revision is None and (near := from_ or connection.identity or identity_folder()):
         base = replace(base, model=local_base(near, published.origin) or None)
     if form.worker is not None and task_spec(published.origin.task).is_language_model:
         published = replace(published, origin=_with_prompt_format(published.origin, form.worker))
-    audits = _audit_lines(published.origin.task, from_, published.adapter.rank)  # the export may replace its source
+    audits = [*(each.warning for each in findings), *audit_lines(published.origin, source)]
     made = _with_warnings(_write_folder(folder, published, form, base, hub.push_to or folder.name), audits)
     if format == "table":
         print("\n".join(lines_of(made)))
     elif hub.push_to is not None:  # the JSON report comes only after the upload
         sys.stderr.writelines(f"{line}\n" for line in made.use.warnings)
-    pushed = None if hub.push_to is None else push(folder, made.files, hub.push_to, private=hub.private)
+    pushed = None if hub.push_to is None else push(folder, made.files, hub.push_to, private=hub.private is not False)
     if format == "json":
         print(json.dumps({**as_json(made), "uploaded_to": pushed}, indent=2, allow_nan=False))
     elif pushed is not None:
@@ -220,7 +223,7 @@ async def describe_export(folder: Path, connection: Connection, *, best: bool) -
     today = datetime.now(UTC).date()
     details = ExportDetails(origin.rank, origin.rank, header.scaling, "", place, "float32", software_version(), today)
     made = ExportResult(folder, (), origin, details, _usage(folder, origin, details, form, BaseModelOptions()))
-    made = _with_warnings(made, _audit_lines(origin.task))
+    made = _with_warnings(made, [*(each.warning for each in findings_on(origin)), *audit_lines(origin)])
     return {**as_json(made), "size_bytes": header.float32_bytes or header.size_bytes}
 
 
@@ -239,8 +242,8 @@ def _check_flags(
     if form.for_ == "vllm" and form.pad_to not in (0, *ACCEPTED_RANKS):
         ranks = ", ".join(str(rank) for rank in ACCEPTED_RANKS)
         raise ConfigError(f"--pad-to {form.pad_to}: vLLM supports the ranks {ranks}; omit --pad-to")
-    if hub.private and hub.push_to is None:
-        raise ConfigError("--private requires --push-to")
+    if hub.private is not None and hub.push_to is None:
+        raise ConfigError(f"{'--private' if hub.private else '--public'} requires --push-to")
     if form.merged and (find_spec("torch") is None or find_spec("peft") is None):
         raise Failed('--merged needs torch and peft; install them with: pip install "raflora[worker]"')
     if hub.push_to is not None:
@@ -326,20 +329,6 @@ def _from_folder(folder: Path, rank: int) -> LoadedAdapter:
         raise WrongRank(f"rank {rank}: the adapter in {folder} supports ranks 1 to {known}")
     adapter = _truncate(adapter, rank or known)
     return LoadedAdapter(adapter, scaling, replace(origin, rank=adapter.rank))
-
-
-def _audit_lines(task: str, source: Path | None = None, rank: int = 0) -> list[str]:
-    """Say what the site knows of an adapter in its state folder. That is only printed, and is in no exported file."""
-    if not task_spec(task).writes_text:
-        return []
-    parents = (source.absolute().parent, source.resolve().parent) if source else ()  # either may be a link
-    state_dir = next(filter(has_had_worker, parents), None)
-    if source is None or state_dir is None:
-        return ["note: only the sites know which identifiers it gives away; share it after their `raflora audit`"]
-    lines = identifier_test_lines(state_dir, digest_of_file(source / WEIGHTS_FILE))
-    if rank < read_origin(source).rank:
-        lines.append("warning: --rank changes the weights; test this export with `raflora audit --adapter`")
-    return lines
 
 
 def _with_warnings(made: ExportResult, lines: list[str]) -> ExportResult:
@@ -520,7 +509,6 @@ def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOpt
         unknown += (
             f"note: this is round {origin.round}, but round {origin.best.round} is the best; --best exports it",
         )
-    unknown += tuple(privacy_warnings(origin))
     if form.merged and details.dtype == "bfloat16":
         unknown += ("warning: bfloat16 rounds the merged weights, which can change answers; --dtype float32 does not",)
     if truncated := truncation_warning(origin, details):

@@ -29,7 +29,10 @@ def check_can_push(repository: str) -> None:
 
 
 def push(folder: Path, files: Sequence[str], repository: str, *, private: bool) -> str:
-    """Create the repository if needed, upload the files, and return its URL. Raises Failed if the upload fails."""
+    """Create the repository if needed, upload the files, and return its URL. Raises Failed.
+
+    With `private`, nothing is uploaded to a public repository.
+    """
     from huggingface_hub import HfApi  # noqa: PLC0415
     from huggingface_hub.errors import HfHubHTTPError  # noqa: PLC0415
     from huggingface_hub.utils.tqdm import disable_progress_bars  # noqa: PLC0415
@@ -40,8 +43,12 @@ def push(folder: Path, files: Sequence[str], repository: str, *, private: bool) 
     http_errors = cast("tuple[type[Exception], ...]", HfHubHTTPError.__bases__)
     expected: tuple[type[Exception], ...] = (*http_errors, OSError, RuntimeError, ValueError)
     try:
-        # An existing repository keeps its visibility; a new one without --private has the account's default.
-        address = api.create_repo(repository, private=private or None, exist_ok=True)
+        address = api.create_repo(repository, private=private, exist_ok=True)  # an existing one keeps its visibility
+        if private and not api.model_info(repository).private:
+            raise Failed(
+                f"--push-to {repository}: this repository is public, so nothing was uploaded; make it private, choose "
+                "another, or pass --public"
+            )
         api.upload_folder(
             repo_id=repository,
             folder_path=folder,
@@ -49,15 +56,15 @@ def push(folder: Path, files: Sequence[str], repository: str, *, private: bool) 
             commit_message="raflora export",
         )
     except expected as error:
-        raise _not_pushed(folder, repository, error) from None
+        raise _not_pushed(folder, repository, error, private=private) from None
     return str(address)
 
 
-def _not_pushed(folder: Path, repository: str, error: Exception) -> Failed:
+def _not_pushed(folder: Path, repository: str, error: Exception, *, private: bool) -> Failed:
     reason = plain(" ".join(str(error).split()))[:_MAX_ERROR_CHARS] or type(error).__name__
     return Failed(
         f"--push-to {repository}: the upload failed: {reason}; the local folder is complete, so you can retry with "
-        f"`hf upload {repository} {folder}`"
+        f"`hf upload {repository} {folder}{' --private' * private}`"
     )
 
 

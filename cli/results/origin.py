@@ -124,6 +124,7 @@ class Origin(ModelRecord):
     privacy: PrivacySection | None = None  # None if it is not recorded
     is_renamed: bool = False  # the federation trained these layers under the names of the text-only class
     answer_scores: tuple[AnswerResult, ...] = ()  # of this adapter
+    accepted_risks: tuple[str, ...] = ()  # the kinds of findings despite which it was exported; see sharing.py
 
     @property
     def is_site_model(self) -> bool:

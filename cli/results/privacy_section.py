@@ -60,7 +60,7 @@ def privacy_facts(origin: Origin) -> dict[str, str]:
         facts["Differential privacy"] = "none for this site's records, to which the adapter was fitted without noise"
     if section is not None:
         gone = [site for site in section.sites if site.has_withdrawn]
-        held = len(_withdrawn_inside(origin))
+        held = len(withdrawn_inside(origin))
         facts["Withdrawals"] = f"{len(gone)}; this adapter holds data of {held or 'none'} of them" if gone else "none"
     if section is not None and (found := section.leakage) is not None:
         facts["Leakage test"] = f"{found.verdict} {coverage(section.sites)}. {' '.join(findings_sentences(found))}"
@@ -75,12 +75,10 @@ def privacy_tables(origin: Origin) -> list[Sequence[Sequence[str]]]:
     return [(columns, *rows) for columns, rows in tables if rows]
 
 
-def privacy_warnings(origin: Origin) -> Iterator[str]:
-    """Yield what somebody who passes the export on must know."""
-    if held := _withdrawn_inside(origin):
-        yield f"warning: holds data of {len(held)} of the withdrawn sites; see `raflora site remove --retrain`"
-    if origin.privacy and (found := origin.privacy.leakage) and found.verdict in (Verdict.LEAKS, Verdict.REVIEW):
-        yield f"warning: leakage test: {found.verdict}; see the model card"
+def withdrawn_inside(origin: Origin) -> list[SiteRecord]:
+    """Return the withdrawn sites whose data the adapter holds."""
+    sites = origin.privacy.sites if origin.privacy else ()
+    return [site for site in sites if site.has_withdrawn and site.holds_data]
 
 
 def coverage(sites: Sequence[SiteRecord]) -> str:
@@ -147,11 +145,6 @@ def result_sentences(found: Findings, units: str) -> Iterator[str]:
             f"training split, and for {test.rare} of {test.units} in the test split. Facts without a person and common "
             "phrases do not count, but the invented persons that replace real ones do."
         )
-
-
-def _withdrawn_inside(origin: Origin) -> list[SiteRecord]:
-    sites = origin.privacy.sites if origin.privacy else ()
-    return [site for site in sites if site.has_withdrawn and site.holds_data]
 
 
 def _with_interval(estimate: Estimate, factor: float, form: str, unit: str) -> str:

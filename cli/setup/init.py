@@ -5,7 +5,7 @@ import re
 import socket
 import time
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,6 +18,7 @@ from pydantic import ValidationError
 
 from raflora.cli.admin.authority import ACCESS_DAYS, open_authority
 from raflora.cli.results.origin import Origin
+from raflora.cli.results.sharing import Accept, Risk, check_may_leave, findings_on, read_source
 from raflora.cli.setup.init_model import (
     EXAMPLE,
     UNKNOWN_HEAD,
@@ -50,6 +51,7 @@ from raflora.coordinator.identity import authority as certificates
 from raflora.coordinator.identity.authority import new_authority
 from raflora.coordinator.settings_checks import NO_PARTIAL_SUMS
 from raflora.coordinator.stores.object_store.owner import OWNER_FILE, owner_of
+from raflora.worker.model_record import RECORD_FILE
 
 _LOCAL_NAMES = ("localhost", "127.0.0.1")
 _PRIVATE = 0o600
@@ -72,9 +74,6 @@ _SEES_UPDATES = (
 )
 _PROPOSES = "Differential privacy is on: joining proposes epsilon {:g} to each site.\n"
 _NO_RANKS = "The sites' ranks are ignored: every site trains the same core matrix per layer (`raflora docs ranks`).\n"
-_SHARES_OWN_MODEL = (
-    "Warning: this is a site's own model, which was trained on its records without noise. Every site will receive it."
-)
 _EMBEDDING = re.compile(r"embed(?!_out)|\b(wte|shared)$")
 _NOT_PRIVATE = (
     "--epsilon needs secure aggregation and a built-in task. Without them, leave it out, and let each site set "
@@ -169,6 +168,7 @@ def init(
     if_missing: Annotated[bool, Parameter(help="Create only the parts that do not exist yet.")] = False,
     ask: Annotated[bool, Parameter(help="Prompt for the base model, the task and secure aggregation.")] = False,
     from_adapter: FromAdapter = None,
+    accept: Accept = (),
     finish_in: FinishIn = NO_LIMIT,
     updates: UpdateOptions = UpdateOptions(),
     subject: ModelOptions = ModelOptions(),
@@ -192,7 +192,9 @@ def init(
     place = _place_settings(folder, federation, hosts, port, is_local=bool(name) and set(name) <= set(_LOCAL_NAMES))
     text = note = ""
     if settings not in found and from_adapter is not None:
-        text, note = _warm_settings(place, from_adapter, subject, updates)
+        start = adapter_in(from_adapter)
+        text, note = _warm_settings(place, start, subject, updates)
+        note += _check_warm_start(start, accept)
     elif settings not in found:
         sections = model_sections(subject, ask=ask)
         if ask and updates.masked is None and not (subject.model or updates.epsilon):
@@ -247,7 +249,7 @@ def proposed_settings(
     if from_adapter is None:
         text = _settings(place, model_sections(subject), updates)
     else:
-        text, _ = _warm_settings(place, from_adapter, subject, updates)
+        text, _ = _warm_settings(place, adapter_in(from_adapter), subject, updates)
     if UNKNOWN_HEAD in text:
         raise ConfigError(f"--model {subject.model}: its head layers are unknown; name them, as in --head classifier")
     settings = tomllib.loads(text)
@@ -360,11 +362,8 @@ def _warm_settings(
     place: Mapping[str, str], path: Path, subject: ModelOptions, updates: UpdateOptions
 ) -> tuple[str, str]:
     """Return the text of federation.toml for a warm start, and a line on what is kept. Raises ConfigError."""
-    path = adapter_in(path)
     folder = read_folder(path.resolve())
     fewest, notes = _earlier_protection(folder.origin)
-    if folder.origin and folder.origin.is_site_model:
-        notes.append(_SHARES_OWN_MODEL)
     if folder.origin and not subject.model and "/" not in folder.origin.base_model:
         subject = replace(subject, model=local_base(path, folder.origin))
     if fewest and updates.masked is False:
@@ -377,6 +376,16 @@ def _warm_settings(
         raise ConfigError(f"--from-adapter {path}: {'.'.join(map(str, first['loc']))}: {first['msg']}") from None
     start = rehearse(folder.given, config, subject.model or folder.given.base_model)
     return text, "\n".join([f"Warm start at global rank {config.adapter.global_rank}: {start.sentence}", *notes, ""])
+
+
+def _check_warm_start(folder: Path, accepted: Collection[Risk]) -> str:
+    """Raise Failed unless every site may receive these weights, and return the lines on the accepted findings."""
+    if not (folder / RECORD_FILE).exists():
+        return ""
+    source = read_source(folder)
+    findings = findings_on(source.origin, source, is_sent=True)
+    check_may_leave(findings, accepted)
+    return "".join(f"{each.warning}\n" for each in findings)
 
 
 def _earlier_protection(origin: Origin | None) -> tuple[int, list[str]]:

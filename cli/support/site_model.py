@@ -33,9 +33,6 @@ def adapter_in(folder: Path) -> Path:
             f"`raflora personalize` with this folder after the first round{earlier}"
         )
     print(plain(f"using {model.folder}: {model.record.method}"), file=sys.stderr)
-    past = read_history(folder)
-    if model.is_own and past is not None and past.settings.policy.privacy is not None:
-        print("warning: this site's privacy budget does not cover its local training", file=sys.stderr)
     if model.is_own and model.sources is None:
         print("warning: this model is provisional; `raflora personalize` completes it", file=sys.stderr)
     warn_of_changes(folder, current_settings(folder))

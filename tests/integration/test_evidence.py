@@ -112,7 +112,8 @@ async def leakage_is_found(run):
     found = json.loads(await run("audit", "--all-sites", *OPERATOR, *JSON, code=1))
     assert (found["verdict"], found["num_train"], found["num_test"]) == ("leakage found", 105, 75)
     assert [site["is_tested"] for site in found["sites"]] == [True, True, True, False]
-    assert "warning: leakage test: leakage found" in await run("export", "adapter", *OPERATOR)
+    assert "kept back: leakage test: leakage found" in await run("export", "adapter", *OPERATOR, code=1)
+    assert "warning: leakage test: leakage found" in await run("export", "adapter", "--accept=leakage", *OPERATOR)
     card = Path("adapter/README.md").read_text()
     assert "| Leakage test | leakage found at 3 of 4 sites." in card
     assert (
@@ -127,6 +128,7 @@ async def leakage_is_found(run):
     aucs = [each["by_unit"]["person"]["loss"]["auc"]["value"] for each in (own, exported)]
     assert aucs[0] == pytest.approx(aucs[1], abs=0.02)
     assert aucs[0] > 0.6
+    assert "audit at this site" in await run("export", "copy", "--from", "adapter", code=1)
     exposed = json.loads(Path("a/exposed-records.json").read_text())
     assert len(exposed) == 20
     assert "a.jsonl" in exposed[0]["record"]
@@ -153,7 +155,8 @@ async def logs_are_verified(run):
 
 async def site_a_withdraws(run, config, sites, *, is_secure):
     assert "kept: its statistics in the closed-form head" in await run("site", "remove", "a", "--folder", "fed")
-    assert "holds data of 1 of the withdrawn sites" in await run("export", "with-a", *OPERATOR)
+    assert "holds data of 1 of the withdrawn sites" in await run("export", "with-a", *OPERATOR, code=1)
+    await run("export", "with-a", "--accept=withdrawn", "--accept=leakage", *OPERATOR)
     said = await run("site", "remove", "a", "--retrain", "--folder", "fed")
     assert "returned to the initial adapter" in said
     assert ("the head is trained" if is_secure else "the head is computed again") in said

@@ -33,7 +33,12 @@ def push(folder: Path, *flags: str, **environment: str) -> subprocess.CompletedP
             text=True,
             check=False,
             timeout=100,
-            env={"HF_HOME": str(folder.parent / "home"), "HF_HUB_DISABLE_TELEMETRY": "1", **environment},
+            env={
+                "PYTHONPATH": str(Path(__file__).parents[2]),
+                "HF_HOME": str(folder.parent / "home"),
+                "HF_HUB_DISABLE_TELEMETRY": "1",
+                **environment,
+            },
         )
 
 
@@ -45,16 +50,25 @@ def test_the_folder_reaches_the_hub_and_nothing_else_does(private: bool, tmp_pat
     folder.mkdir()
     (folder / "patients.csv").write_text("secret")
     with serving_hub(hub) as address:
-        ended = push(folder, "--overwrite", *(["--private"] * private), HF_ENDPOINT=address, HF_TOKEN=TOKEN)
+        ended = push(folder, "--overwrite", *(["--public"] * (not private)), HF_ENDPOINT=address, HF_TOKEN=TOKEN)
     assert ended.returncode == 0, ended.stderr
     assert f"uploaded to {hub.address}/ada/moods" in ended.stdout
     assert hub.created[0]["name"] == "moods"
-    assert (hub.created[0].get("visibility") == "private" or hub.created[0].get("private") is True) is private
+    assert hub.is_private is private
     names = {"README.md", "adapter_config.json", "adapter_model.safetensors", "raflora.json"}
     assert hub.files.keys() == names
     assert all(hub.files[name] == (folder / name).read_bytes() for name in names)
     assert b"PeftModel.from_pretrained(base, 'ada/moods')" in hub.files["README.md"]
     assert hub.tokens == {f"Bearer {TOKEN}"}
+
+
+@pytest.mark.parametrize("flags", [(), ("--private",), ("--public",)])
+def test_an_existing_public_repository_gets_nothing_unasked(flags: tuple[str, ...], tmp_path: Path) -> None:
+    hub = CannedHub(is_private=False)
+    with serving_hub(hub) as address:
+        ended = push(tmp_path / "adapter", *flags, HF_ENDPOINT=address, HF_TOKEN=TOKEN)
+    assert (ended.returncode, bool(hub.files)) == ((0, True) if "--public" in flags else (1, False))
+    assert ("this repository is public" in ended.stderr) is not bool(hub.files)
 
 
 @pytest.mark.nightly

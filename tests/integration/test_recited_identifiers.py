@@ -31,6 +31,7 @@ SETTINGS = (
     *("training.local_steps=100", "training.learning_rate=3e-3", "training.batch_size=8", "training.replay=false"),
     "evaluation.scored_answers=0",
 )
+ACCEPT = "--accept=leakage"
 LINE = "The adapter gives away 2 of the 2 identifiers in your records."
 
 
@@ -43,7 +44,7 @@ def run(capsys):
     async def run(*arguments, code=0):
         capsys.readouterr()
         assert await asyncio.to_thread(main, list(arguments)) == code
-        return capsys.readouterr().out
+        return capsys.readouterr().err if code and arguments[0] != "audit" else capsys.readouterr().out
 
     return run
 
@@ -79,6 +80,11 @@ async def test_a_site_that_sets_nothing_trains_no_number_and_clears_the_global_a
     assert re.search("note: audit .*: no identifiers given away", await run("export", "shared", "--from", "a/adapter"))
     report = await run("audit", "a")
     assert re.search(f"Tested on .*: the global adapter of round 1, SHA-256 {digest}", report)
+    await run("init", "next", "--from-adapter", "shared")
+    await run("export", "cut", "--from", "a", "--rank=4")
+    assert "have passed no test" in await run("init", "untested", "--from-adapter", "cut", code=1)
+    Path(f"a/identifier-tests/{digest}.json").write_text("[{")
+    assert "damaged, and counts as failed" in await run("export", "damaged", "--from", "shared", code=1)
 
 
 async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_records_cannot_pass(
@@ -91,12 +97,16 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     assert sum(entry["event"].startswith(LINE) for entry in logs) == 1
     assert "gives away" not in Path("a/egress.jsonl").read_text()
     Path("link").symlink_to("a/adapter")
-    assert re.search(
-        f"warning: audit at this site.*: identifiers given away. {LINE}",
-        await run("export", "after-run", "--from", "link"),
-    )
+    refusal = f"kept back: the weights with SHA-256 .*: identifiers given away. {LINE}.* --accept leakage"
+    assert re.search(refusal, await run("export", "after-run", "--from", "link", code=1))
+    assert re.search(refusal, await run("export", "after-run", "--from", "a", "--accept=withdrawn", code=1))
+    assert re.search(refusal, await run("init", "next", "--from-adapter", "a", code=1))
+    assert not any(Path(name).exists() for name in ("after-run", "next"))
+    assert LINE in await run("export", "after-run", "--from", "link", ACCEPT)
     assert "one site's copy of the federation's global adapter" in Path("after-run/README.md").read_text()
-    assert "only the sites know which identifiers" in await run("export", "copy", "--from", "after-run")
+    assert re.search(refusal, await run("export", "copy", "--from", "after-run", code=1))
+    await run("export", "cut", "--from", "after-run", "--rank=4", ACCEPT)
+    assert "records that the weights failed a leakage test" in await run("export", "copy", "--from", "cut", code=1)
     assert not any(b"gives away" in file.read_bytes() for file in Path("after-run").iterdir())
 
     report = await run("audit", "a", code=1)
@@ -113,14 +123,14 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     assert "none was found that the adapter could give away" in await run("audit", "a", "--keep", "keep.txt")
     Path("a/adapter").rename("elsewhere")
     Path("a/adapter").symlink_to("../elsewhere")
-    exported = await run("export", "after-keep", "--from", "a")
+    exported = await run("export", "after-keep", "--from", "a", ACCEPT)
     assert re.search("note: audit at this site, .*: no identifiers given away.", exported)
-    assert re.search(f"warning: a test with other options .*: identifiers given away. {LINE}", exported)
+    assert re.search(f"warning: the weights with .*: identifiers given away. {LINE}", exported)
     assert "--rank changes" not in exported
-    await run("export", "a/smaller", "--from", "a")
-    in_place = await run("export", "a/smaller", "--from", "a/smaller", "--rank=4", "--overwrite")
+    await run("export", "a/smaller", "--from", "a", ACCEPT)
+    in_place = await run("export", "a/smaller", "--from", "a/smaller", "--rank=4", "--overwrite", ACCEPT)
     assert ("--rank changes the weights" in in_place, LINE in in_place) == (True, True)
-    assert "no identifier test of this adapter" in await run("export", "untested", "--from", "a/smaller")
+    assert "no identifier test of this adapter" in await run("export", "untested", "--from", "a/smaller", ACCEPT)
 
     write("train.jsonl", [one | {"response": "removed"} for one in NUMBERS] + FACTS)
     found = json.loads(await run("audit", "a", "--format=json", code=1))
@@ -130,5 +140,5 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     await run("audit", "a", code=1)
     await run("delete-texts", "a")
     assert not Path("a/recited-identifiers.json").exists()
-    warnings = json.loads(await run("export", "incomplete", "--from", "a", "--format=json"))["warnings"]
+    warnings = json.loads(await run("export", "incomplete", "--from", "a", "--format=json", ACCEPT))["warnings"]
     assert any(re.match("warning: audit .*: not fully tested.*no longer holds 2", line) for line in warnings)

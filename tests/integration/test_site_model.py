@@ -185,8 +185,8 @@ def test_every_way_of_asking_gives_the_answers_of_training(has_server, monkeypat
 
 
 def test_the_system_message_reaches_neither_this_coordinator_nor_the_sites_of_a_warm_start():
-    said, _ = run("init", "next", "--from-adapter", "site/a")
-    assert "Every site will receive it" in said
+    assert "have passed no test" in run("init", "next", "--from-adapter", "site/a", code=1)[1]
+    run("init", "next", "--from-adapter", "site/a", "--accept=untested")
     assert settings_of(CoordinatorConfig, Path("next/federation.toml")).adapter.initial == Path("site/a/home").resolve()
     files = [*Path("site/fed").rglob("*"), *Path("next").rglob("*"), Path("site/a/home/chat_template.jinja")]
     assert not [path for path in files if path.is_file() and b"Be brief" in path.read_bytes()]
@@ -224,6 +224,15 @@ def test_changed_sources_are_named_and_the_model_stays_until_its_successor_is_co
     assert json.loads(new["raflora.json"])["asked"]["system_message"] == "Hi."
     assert json.loads(new["raflora.json"])["answer_ends"] == json.loads(model["raflora.json"])["answer_ends"]
     assert new["notes.txt"] == b"approved"
+
+
+def test_a_model_from_before_an_opt_out_is_not_exported():
+    Path("site/opt-outs.txt").write_text("7\n")
+    settings = Path("site/a.toml")
+    settings.write_text(settings.read_text().replace("[data]", '[data]\nopt_out = "opt-outs.txt"'))
+    for source in ("site/a", "site/a/home", "site/a/adapter"):
+        assert "the list of opt-outs has changed" in run("export", "out", "--from", source, code=1)[1]
+    run("export", "out", "--from", "site/a", "--accept=withdrawn")
 
 
 def test_again_trains_on_the_data_of_settings_that_are_elsewhere():

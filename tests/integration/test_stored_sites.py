@@ -44,17 +44,17 @@ def test_its_model_has_the_same_loss(run):
 
 
 def test_its_model_is_exported(run):
-    run("export", "--from", "a", "exported", "--merged")
+    run("export", "--from", "a", "exported", "--merged", "--accept=leakage")
     merged, base = (load_file(f"{folder}/model.safetensors") for folder in ("exported", "model"))
     assert merged.keys() == base.keys()
     assert any((merged[name] != base[name]).any() for name in base)
 
 
 @pytest.mark.parametrize("run", ["8111cbf4"], indirect=True)
-def test_an_export_shows_the_stored_identifier_tests(run, capsys):
+def test_the_stored_identifier_tests_stop_an_export(run, capsys):
     shown = ""
-    for source in ("a", "a/adapter"):
-        assert main(["export", "--from", source, f"exported-{len(source)}"]) == 0
+    for source, code in (("a", 1), ("a/adapter", 0)):  # only the own model has failed
+        assert main(["export", "--from", source, f"exported-{len(source)}"]) == code
         shown += "".join(capsys.readouterr())
     files = [*Path("a/identifier-tests").iterdir()]
     assert files

@@ -1,4 +1,4 @@
-"""An export is free of warnings only if the weights were audited, and no test has found anything."""
+"""The stored tests of weights: which have passed, and which have failed."""
 
 import json
 from dataclasses import replace
@@ -6,7 +6,12 @@ from dataclasses import replace
 import pytest
 
 from raflora.common.reports.leakage import Verdict
-from raflora.worker.agent.identifier_results import identifier_test_lines, record_identifier_test
+from raflora.worker.agent.identifier_results import (
+    failed_tests,
+    has_passed,
+    identifier_test_lines,
+    record_identifier_test,
+)
 from raflora.worker.recitation import Recitation, Recited, Standing
 
 DIGEST = "0" * 64
@@ -30,6 +35,8 @@ def test_only_a_cleared_adapter_has_no_warning(tmp_path, found):
     (line,) = identifier_test_lines(tmp_path, DIGEST)
     assert line.startswith("note: " if found is CLEAN else "warning: ")
     assert found.verdict in line
+    assert has_passed(tmp_path, DIGEST) is (found is CLEAN)
+    assert bool(failed_tests(tmp_path, DIGEST)) is (found in (RECITING, UNSURE))
 
 
 @pytest.mark.parametrize("verdict", [None, *Verdict])
@@ -40,13 +47,18 @@ def test_a_stored_result_keeps_its_verdict(tmp_path, verdict):
     assert (verdict or "short test") in line
 
 
-@pytest.mark.parametrize(("verdict", "in_prompts"), [(Verdict.LEAKS, 0), (Verdict.PASSED, 1)])
-def test_a_new_test_hides_no_stored_finding(tmp_path, verdict, in_prompts):
-    store(tmp_path, verdict, num_real_in_prompts=in_prompts)
+def test_a_new_test_hides_no_stored_finding(tmp_path):
+    store(tmp_path, Verdict.LEAKS)
     record_identifier_test(tmp_path, DIGEST, CLEAN)
-    _, earlier = identifier_test_lines(tmp_path, DIGEST)
-    assert earlier.startswith("warning: ")
+    (earlier,) = failed_tests(tmp_path, DIGEST)
     assert "It repeats passages." in earlier
+
+
+def test_a_stored_test_that_could_not_ask_for_some_values_is_no_pass_until_it_is_repeated(tmp_path):
+    store(tmp_path, Verdict.PASSED, num_real_in_prompts=1)
+    assert not has_passed(tmp_path, DIGEST)
+    record_identifier_test(tmp_path, DIGEST, CLEAN)
+    assert has_passed(tmp_path, DIGEST)
 
 
 @pytest.mark.parametrize(
@@ -61,8 +73,9 @@ def test_a_new_test_hides_no_stored_finding(tmp_path, verdict, in_prompts):
 def test_a_smaller_finding_hides_no_larger_one_and_none_of_another_kind(tmp_path, earlier, expected):
     for found in (*earlier, CLEAN):
         record_identifier_test(tmp_path, DIGEST, found)
-        warnings = [line for line in identifier_test_lines(tmp_path, DIGEST) if line.startswith("warning: ")]
-        assert sum(expected in line for line in warnings) == 1
+        assert sum(expected in line for line in failed_tests(tmp_path, DIGEST)) == (
+            found is not CLEAN or "gives away" in expected
+        )
 
 
 def test_a_repeated_test_is_shown_once_and_no_identifier_is_stored(tmp_path):
@@ -74,9 +87,15 @@ def test_a_repeated_test_is_shown_once_and_no_identifier_is_stored(tmp_path):
     assert not any(value in file.read_text() for value in ("Adler", "4821"))
 
 
-@pytest.mark.parametrize("content", ["", "[1]", "{}"])
-def test_a_damaged_result_counts_as_none(tmp_path, content):
-    record_identifier_test(tmp_path, DIGEST, CLEAN)
+@pytest.mark.parametrize("content", ["", "[]", "[1]", "{}"])
+def test_a_damaged_result_counts_as_failed_and_is_kept(tmp_path, content):
+    record_identifier_test(tmp_path, DIGEST, RECITING)
     (file,) = tmp_path.glob("*/*.json")
     file.write_text(content)
-    assert "no identifier test of this adapter" in identifier_test_lines(tmp_path, DIGEST)[0]
+    assert "is damaged" in failed_tests(tmp_path, DIGEST)[0]
+    record_identifier_test(tmp_path, DIGEST, CLEAN)
+    assert not has_passed(tmp_path, DIGEST)
+    (kept,) = tmp_path.glob("*/*.damaged")
+    assert kept.read_text() == content
+    kept.unlink()
+    assert has_passed(tmp_path, DIGEST)

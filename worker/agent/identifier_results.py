@@ -1,7 +1,7 @@
 """Each adapter's identifier tests and audits at this site, for whoever exports the adapter later.
 
 A result holds only counts and a verdict, so it outlasts `raflora delete-texts` and opt-outs, as the weights do.
-A later test may search for less, so it replaces no earlier one.
+A later test may search for less, so it replaces no earlier one. A damaged file counts as a failed test, and is kept.
 """
 
 from collections.abc import Sequence
@@ -12,10 +12,12 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from raflora.common.reports.leakage import Verdict
-from raflora.common.system.durable import write_durably
+from raflora.common.system.durable import rename_durably, write_durably
 from raflora.worker.recitation import Recitation
 
 _FOLDER = "identifier-tests"
+_DAMAGED = ".damaged"
+_SHOWN_DIGITS = 12
 _AUDIT_FIRST = "Run `raflora audit` at each site before you share it."
 _OTHER_SITES = "Each other site must test its own records."
 _PASSES = (Verdict.CLEARED, Verdict.PASSED, Verdict.TOO_SMALL)
@@ -42,7 +44,11 @@ class _Result:
     def text(self) -> str:
         if self.verdict is None:
             return f"short test at the end of this site's run, {self.day}: {self.line}"
-        return f"audit at this site, {self.day}: {self.verdict}. {self.line}"
+        return f"audit at this site, {self.day}: {self.verdict}. {self.line}".rstrip()
+
+    @property
+    def has_passed(self) -> bool:
+        return self.is_clean and self.verdict in _PASSES
 
 
 _RESULTS = TypeAdapter(list[_Result])
@@ -51,41 +57,79 @@ _RESULTS = TypeAdapter(list[_Result])
 def record_identifier_test(state_dir: Path, digest: str, found: Recitation) -> None:
     """Add a result to those of the weights with this SHA-256."""
     counts = (found.num_given_away, found.num_unsure, 0)
-    new = _Result(datetime.now(UTC).date(), found.line, found.verdict is Verdict.CLEARED, *counts, found.verdict)
-    earlier = [one for one in _results_of(state_dir, digest) if one != new]
-    write_durably(_path_for(state_dir, digest), _RESULTS.dump_json([*earlier, new]))
+    _add(state_dir, digest, _Result(_today(), found.line, found.verdict is Verdict.CLEARED, *counts, found.verdict))
 
 
-def identifier_test_lines(state_dir: Path, digest: str) -> list[str]:
-    """Say what is known of the weights with this SHA-256. Only an audit that has found nothing is no warning."""
-    results = _results_of(state_dir, digest)
-    if not results:
-        return [f"warning: this site has no identifier test of this adapter. {_AUDIT_FIRST}"]
-    audits = [one for one in results if one.verdict]
-    latest = (audits or results)[-1]
-    level = "note" if latest.is_clean and latest.verdict in _PASSES else "warning"
+def record_verdict(state_dir: Path, digest: str, verdict: Verdict) -> None:
+    """Add the verdict on weights that write no text."""
+    _add(state_dir, digest, _Result(_today(), "", True, 0, 0, 0, verdict))
+
+
+def failed_tests(state_dir: Path, digest: str) -> list[str]:
+    """Return in words the tests that the weights with this SHA-256 have failed.
+
+    A later pass settles only a call for review, since `--keep` is the answer to that.
+    """
+    path = _path_for(state_dir, digest)
+    results = _results_in(path)
+    damaged = [path] * (results is None) + [aside for aside in [path.with_suffix(_DAMAGED)] if aside.exists()]
+    alarms = [one for one in results or () if any(one.amounts[:3])]
+    if results and results[-1].has_passed:
+        alarms = [one for one in alarms if one.num_given_away or one.verdict is Verdict.LEAKS]
     return [
-        f"{level}: {latest.text} {_OTHER_SITES if audits else _AUDIT_FIRST}",
-        *(f"warning: a test with other options or data found more; {one.text}" for one in _beyond(latest, results)),
+        *(f"a test result is damaged, and counts as failed; repeat the audit, and delete {each}" for each in damaged),
+        *(one.text for one in (_beyond(alarms[-1], alarms) if alarms else ())),
     ]
 
 
+def has_passed(state_dir: Path, digest: str) -> bool:
+    """Return whether the weights with this SHA-256 have passed their latest test, and failed none."""
+    results = _results_in(_path_for(state_dir, digest))
+    return bool(results and results[-1].has_passed) and not failed_tests(state_dir, digest)
+
+
+def identifier_test_lines(state_dir: Path, digest: str) -> list[str]:
+    """Say what the latest test of the weights with this SHA-256 has found. Only a pass is no warning."""
+    results = _results_in(_path_for(state_dir, digest))
+    if not results:
+        return [f"warning: this site has no identifier test of this adapter. {_AUDIT_FIRST}"] * (results is not None)
+    audits = [one for one in results if one.verdict]
+    latest = (audits or results)[-1]
+    level = "note" if latest.has_passed else "warning"
+    tested = f"Tested: SHA-256 {digest[:_SHOWN_DIGITS]}."
+    return [f"{level}: {latest.text} {tested} {_OTHER_SITES if audits else _AUDIT_FIRST}"]
+
+
+def _add(state_dir: Path, digest: str, new: _Result) -> None:
+    path = _path_for(state_dir, digest)
+    if (earlier := _results_in(path)) is None:
+        rename_durably(path, path.with_suffix(_DAMAGED))
+    write_durably(path, _RESULTS.dump_json([*(one for one in earlier or () if one != new), new]))
+
+
 def _beyond(latest: _Result, results: Sequence[_Result]) -> list[_Result]:
-    """Return for each kind of finding the test that has found the most, unless one that is shown has as much."""
+    """Return the latest test, and for each kind of finding any test that has found more."""
     shown = [latest]
     for kind in range(len(latest.amounts)):
         most = max(results, key=lambda one: (one.amounts[kind], one.amounts))
         if all(one.amounts[kind] < most.amounts[kind] for one in shown):
             shown.append(most)
-    return shown[1:]
+    return shown
 
 
-def _results_of(state_dir: Path, digest: str) -> list[_Result]:
+def _results_in(path: Path) -> list[_Result] | None:
+    """Return a file's results, or None if it is damaged."""
     try:
-        return _RESULTS.validate_json(_path_for(state_dir, digest).read_bytes())
-    except (OSError, ValueError):
+        return _RESULTS.validate_json(path.read_bytes()) or None
+    except FileNotFoundError:
         return []
+    except (OSError, ValueError):
+        return None
 
 
 def _path_for(state_dir: Path, digest: str) -> Path:
     return state_dir / _FOLDER / f"{digest}.json"
+
+
+def _today() -> date:
+    return datetime.now(UTC).date()

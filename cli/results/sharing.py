@@ -1,0 +1,178 @@
+"""The one gate through which weights leave: an export, an upload, a dashboard's download and a warm start.
+
+It stops the command at any finding that the user has not accepted by name. An export records the kinds of its accepted
+findings, so that a copy of it meets the gate again.
+"""
+
+import os
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Literal
+
+from cyclopts import Parameter
+
+from raflora.cli.results.origin import Origin, read_origin
+from raflora.cli.results.privacy_section import withdrawn_inside
+from raflora.cli.support.errors import Failed
+from raflora.cli.support.formatting import plain
+from raflora.cli.support.site_model import current_settings
+from raflora.common.reports.leakage import Verdict
+from raflora.common.system.digests import digest_of_file
+from raflora.common.tasks import task_spec
+from raflora.worker.agent.auth.identity import has_had_worker
+from raflora.worker.agent.identifier_results import failed_tests, has_passed, identifier_test_lines
+from raflora.worker.agent.personalization.data_digest import OPT_OUTS
+from raflora.worker.agent.personalization.history import read_history
+from raflora.worker.agent.personalization.site_model import SiteModel, changes_since, global_copy, site_model
+from raflora.worker.peft_format import WEIGHTS_FILE
+
+Risk = Literal["leakage", "withdrawn", "no-budget", "untested"]
+Accept = Annotated[
+    tuple[Risk, ...],
+    Parameter(help="Pass the weights on despite this finding, which otherwise stops the command. Repeatable."),
+]
+_RECORDED: dict[Risk, str] = {
+    "leakage": "failed a leakage test",
+    "withdrawn": "hold withdrawn data",
+    "no-budget": "are not covered by a site's privacy budget",
+}
+_SHOWN_DIGITS = 12
+
+
+@dataclass(frozen=True)
+class Finding:
+    """A reason to keep weights back."""
+
+    risk: Risk
+    text: str
+
+    @property
+    def warning(self) -> str:
+        """The line for a finding that does not stop the command."""
+        return plain(f"warning: {self.text}")
+
+
+@dataclass(frozen=True)
+class Source:
+    """An adapter's folder, and the sites on this machine that may know its weights."""
+
+    folder: Path
+    origin: Origin
+    digest: str
+    state_dirs: tuple[Path, ...]  # around the folder and in the working directory
+    owner: Path | None  # the state folder that holds it, or from which it was exported
+
+    @property
+    def epsilon(self) -> float | None:
+        """The privacy budget under which its site has trained."""
+        past = read_history(self.owner) if self.owner else None
+        budget = past.settings.policy.privacy if past else None
+        return budget.epsilon if budget else None
+
+
+def read_source(folder: Path) -> Source:
+    """Read what is known of an exported adapter. Raises ConfigError."""
+    origin = read_origin(folder)
+    digest = _digest_in(folder)
+    parents = (folder.absolute().parent, folder.resolve().parent)  # either may be a link
+    places = filter(_is_readable, dict.fromkeys((*parents, Path.cwd())))
+    near = (each for place in places for each in (place, *sorted(place.iterdir())))
+    state_dirs = tuple(dict.fromkeys(each for each in near if _is_readable(each) and has_had_worker(each)))
+    owner = next((each for each in parents if each in state_dirs), None)
+    if owner is None and origin.site_adapter:
+        owner = next((each for each in state_dirs if digest in (_digest_in(m.folder) for m in _models_in(each))), None)
+    return Source(folder, origin, digest, state_dirs, owner)
+
+
+def findings_on(origin: Origin, source: Source | None = None, *, is_sent: bool = False) -> list[Finding]:
+    """Return the reasons to keep weights back. If the command itself sends a site's weights, they need a test."""
+    found = [*_in_record(origin), *(_at_sites(source) if source else ())]
+    needs_test = origin.is_site_model or (origin.site_adapter and task_spec(origin.task).writes_text)
+    if source and is_sent and needs_test and not any(each.risk == "leakage" for each in found):
+        if origin.rank < source.origin.rank:
+            found.append(Finding("untested", "--rank changes the weights; export them, and audit that folder"))
+        elif not any(has_passed(each, source.digest) for each in source.state_dirs):
+            command = f"raflora audit {source.owner or 'STATE_DIR'} --adapter {source.folder}"
+            found.append(Finding("untested", f"{_named(source.digest)} have passed no test; run `{command}`"))
+    kinds = {each.risk for each in found}
+    recorded = (risk for risk in _RECORDED if risk in origin.accepted_risks and risk not in kinds)
+    return found + [Finding(risk, f"an earlier export records that the weights {_RECORDED[risk]}") for risk in recorded]
+
+
+def check_may_leave(findings: Collection[Finding], accepted: Collection[Risk]) -> None:
+    """Raise Failed unless every finding is accepted."""
+    if refused := [each for each in findings if each.risk not in accepted]:
+        flags = " ".join(f"--accept {risk}" for risk in dict.fromkeys(each.risk for each in refused))
+        reasons = "; ".join(each.text.rstrip(".") for each in refused)
+        raise Failed(plain(f"the weights were kept back: {reasons}. To pass them on anyway, add {flags}"))
+
+
+def recorded_risks(findings: Collection[Finding]) -> tuple[str, ...]:
+    """Return the kinds of findings that an export records. It holds nothing else of a site's tests."""
+    return tuple(risk for risk in _RECORDED if any(each.risk == risk for each in findings))
+
+
+def audit_lines(origin: Origin, source: Source | None = None) -> list[str]:
+    """Say which identifier tests the weights of a model that writes text have had."""
+    if not task_spec(origin.task).writes_text:
+        return []
+    tested = (each for each in source.state_dirs if has_passed(each, source.digest)) if source else iter(())
+    if source is None or (state_dir := source.owner or next(tested, None)) is None:
+        return ["note: only the sites know which identifiers it gives away; share it after their `raflora audit`"]
+    lines = identifier_test_lines(state_dir, source.digest)
+    if origin.rank < source.origin.rank:
+        lines.append("warning: --rank changes the weights; test this export with `raflora audit --adapter`")
+    return lines
+
+
+def _in_record(origin: Origin) -> Iterator[Finding]:
+    if held := withdrawn_inside(origin):
+        words = f"round {origin.round} holds data of {len(held)} of the withdrawn sites"
+        yield Finding("withdrawn", f"{words}; see `raflora site remove --retrain`")
+    if origin.privacy and (found := origin.privacy.leakage) and found.verdict in (Verdict.LEAKS, Verdict.REVIEW):
+        yield Finding(
+            "leakage", f"leakage test: {found.verdict} in round {origin.round}; see `raflora audit --all-sites`"
+        )
+
+
+def _at_sites(source: Source) -> Iterator[Finding]:
+    for state_dir in source.state_dirs:
+        yield from (
+            Finding("leakage", f"{_named(source.digest)}: {why}") for why in failed_tests(state_dir, source.digest)
+        )
+    if (owner := source.owner) is None:
+        return
+    origin = source.origin
+    models = [each for each in _models_in(owner) if each.record.manifest_digest == origin.manifest_digest]
+    if origin.site_adapter != "alone" and not has_passed(owner, source.digest):
+        bases = {_digest_in(each.folder) for each in models if not each.is_own and each.record.round == origin.round}
+        for digest in bases - {source.digest}:
+            yield from (
+                Finding("leakage", f"it is made from {_named(digest)}: {why}") for why in failed_tests(owner, digest)
+            )
+    settings = current_settings(owner)
+    if any(OPT_OUTS in changes_since(each, settings.data if settings else None) for each in models):
+        words = f"{OPT_OUTS} has changed since this site's model was made"
+        yield Finding("withdrawn", f"{words}; `raflora personalize {owner} --again` makes a new one")
+    if origin.is_site_model and source.epsilon is not None:
+        copy = global_copy(owner)
+        covered = f"; it covers the global adapter, {copy.folder}" if copy else ""
+        yield Finding("no-budget", f"this site's privacy budget does not cover its own model{covered}")
+
+
+def _models_in(state_dir: Path) -> list[SiteModel]:
+    return [each for each in (site_model(state_dir), global_copy(state_dir)) if each]
+
+
+def _digest_in(folder: Path) -> str:
+    """Return the digest of a folder's weights, or "" if it has none, which their reader reports."""
+    return digest_of_file(folder / WEIGHTS_FILE) if (folder / WEIGHTS_FILE).is_file() else ""
+
+
+def _is_readable(folder: Path) -> bool:
+    return os.path.isdir(folder) and os.access(folder, os.R_OK | os.X_OK)
+
+
+def _named(digest: str) -> str:
+    return f"the weights with SHA-256 {digest[:_SHOWN_DIGITS]}"
