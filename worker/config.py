@@ -212,7 +212,7 @@ class DataConfig(Section):
     ignore_columns: tuple[str, ...] = ()
     """Columns that look like model input but are deliberately not read. Any other such column stops
     a join, and causes a warning when a worker starts. `messages.KEY` is a key of the messages, and `<TAG>` a text that
-    only looks like a placeholder."""
+    only looks like a placeholder. Also columns that only seem to mark records as withdrawn or not valid."""
     skip_empty: bool = False
     """Skip records whose input, label or response is empty or missing, and log their number. Otherwise such a record
     is an error."""

@@ -239,10 +239,26 @@ def test_what_an_annotation_tool_marked_as_not_valid_is_left_out(
         ("estate", ["rejected"], 0),
         ("label", [True, False], 1),  # next to a response, this is a preference label
         ("label", [0, 1], 0),
+        ("withdrawn", ["no", "Yes"], 1),
+        ("withdrawn", ["no", None], 0),
+        ("Opted out", ["", "x"], 1),
+        ("optOut", [False, True], 1),
+        ("do_not_use", [0, 1], 1),
+        ("consent_withdrawn_on", [None, "2026-03-01"], 1),
+        ("consent", ["yes", "no", "revoked", "not given"], 3),
+        ("consent_status", ["given", "declined"], 1),
+        ("status", ["active", "opted out"], 1),
+        ("withdrawal_amount", [20, 350], 0),
     ],
 )
-def test_an_ambiguous_review_column_is_logged_but_drops_nothing(column: str, values: list[Any], doubtful: int) -> None:
-    assert standing_with(column, values) == (values, [(column, doubtful)] if doubtful else [])
+def test_a_mark_stops_the_reading_until_its_column_is_ignored(column: str, values: list[Any], doubtful: int) -> None:
+    rows = [Row(f"line {n}", Path(), {column: value}) for n, value in enumerate(values)]
+    assert drop_rejected(rows, (), ignored=[column]) == rows
+    if doubtful:
+        with pytest.raises(DataError, match=f"line .: column '{column}' may mark {doubtful} of .*ignore_columns"):
+            drop_rejected(rows, ())
+    else:
+        assert standing_with(column, values) == (values, [])
 
 
 @pytest.mark.parametrize(

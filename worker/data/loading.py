@@ -366,7 +366,7 @@ def _read(
     warn_unread_parts(source, found.notes)
     warn_trained_on(source, found.warnings)
     content_columns = _columns_with_content(config, column_names(rows))
-    table = replace(table, rows=drop_rejected(rows, content_columns))
+    table = replace(table, rows=drop_rejected(rows, content_columns, config.ignore_columns))
     if source == config.train or is_independent or config.opt_out:  # a public test set may have no IDs
         check_groups(table.rows, config, source)
     if is_independent and not history.rule.is_legacy:

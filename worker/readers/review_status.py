@@ -1,9 +1,12 @@
 """Filtering by review status. Annotation tools export rejected and skipped records along with the accepted ones.
 
-A column that is specific to such a tool filters the records. An ambiguous column only causes a warning that names it.
+A column that is specific to such a tool filters the records. Any other mark, such as a withdrawn consent, stops the
+reading until the site has removed the records or said that the column means something else.
 """
 
+import json
 import re
+import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
@@ -13,8 +16,8 @@ import structlog
 from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.rows import DataError, Row, is_null, unwrapped
 
-_YES = frozenset({"true", "yes", "1", "1.0", "t", "y"})
-_NO = frozenset({"false", "no", "0", "0.0", "f", "n"})
+_YES = frozenset({"true", "yes", "1", "1.0", "t", "y", "ja", "oui", "si", "sí", "wahr"})
+_NO = frozenset({"false", "no", "0", "0.0", "f", "n", "nein", "non", "falsch"})
 # For each column: the values that a tool writes, and whether each value marks a valid record.
 _TOOLS: Mapping[str, Mapping[str, bool]] = {
     "answer": {"accept": True, "reject": False, "ignore": False},  # Prodigy
@@ -26,10 +29,16 @@ _TOOLS: Mapping[str, Mapping[str, bool]] = {
 }
 # Other words that may indicate a review status, in a column name ("is_approved", "deleted") or a cell ("rejected").
 _FOR = frozenset({"approved", "approver", "accepted", "valid", "validated", "verified", "confirmed", "usable"})
+_CONSENT = frozenset({"consent", "consented", "consents", "optin", "optedin"})
+_FOR |= _CONSENT
 _AGAINST = frozenset(
     {"reject", "rejected", "ignore", "ignored", "discard", "discarded", "skip", "skipped", "cancelled", "canceled"}
     | {"invalid", "deleted", "removed", "excluded", "exclude", "withdrawn", "retracted", "unapproved", "draft"}
+    | {"withdrew", "withdraw", "withdrawal", "revoked", "objected", "erased", "erasure", "exclusion"}
+    | {"optout", "optedout", "donotuse", "donottrain", "donotshare", "noconsent"}
 )
+_REFUSED = frozenset({"declined", "refused", "denied", "expired", "none"})  # of a consent
+_MARK = re.compile(r"x|[0-9]{1,4}([-/.][0-9]{1,4}){2}([ t].*)?")  # a cross, or the date of the event
 _STATES = frozenset({"status", "state", "verdict", "decision", "answer"})
 _LIKED = "label"  # rates a response in trl's KTO format; 0 may also be a class in this column
 _MOSTLY = 0.9  # fraction of cells that must match, to tolerate typos
@@ -38,10 +47,10 @@ _LONGEST_VERDICT = 2  # words; a longer value is free text
 log = structlog.get_logger()
 
 
-def drop_rejected(rows: Sequence[Row], read: Collection[str]) -> list[Row]:
+def drop_rejected(rows: Sequence[Row], read: Collection[str], ignored: Collection[str] = ()) -> list[Row]:
     """Return the rows that were not rejected, and log how many were. The columns in `read` hold data and are ignored.
 
-    Raises DataError if there are records and all of them were rejected.
+    Raises DataError if there are records and all of them were rejected, or if a column outside `ignored` may mark some.
     """
     kept = list(rows)
     for column in _columns_of(rows, read):
@@ -49,19 +58,23 @@ def drop_rejected(rows: Sequence[Row], read: Collection[str]) -> list[Row]:
         words = [_word_in(row, column) for row in kept]
         if sum(word in verdicts or not word for word in words) >= _MOSTLY * len(words):
             is_valid = [verdicts.get(word, True) for word in words]
-            rejected = [word for word, holds in zip(words, is_valid, strict=True) if not holds]
-            _warn("records left out", column, rejected, len(words), "an annotation tool marked them as not valid")
+            rejected = [word for word, valid in zip(words, is_valid, strict=True) if not valid]
+            if rejected:
+                why = "an annotation tool marked them as not valid"
+                holds = sorted(set(rejected))
+                log.warning(
+                    "records left out", column=column, holds=holds, records=len(rejected), of=len(words), why=why
+                )
             if len(rejected) == len(words):
                 raise DataError(
                     f"{rows[0].where} and all following records: column {column!r} holds "
                     f"{' or '.join(sorted(set(rejected)))}, so no record is valid; accept some, or rename the column "
                     "if it means something else"
                 )
-            kept = [row for row, holds in zip(kept, is_valid, strict=True) if holds]
-            words = [word for word, holds in zip(words, is_valid, strict=True) if holds]
-        suspicious = [word or "nothing" for word in words if _suggests_invalid(column, word) and any(words)]
-        why = "this column may mark them as not valid; if so, remove them from the file"
-        _warn("records used in spite of a mark", column, suspicious, len(words), why)
+            kept = [row for row, valid in zip(kept, is_valid, strict=True) if valid]
+    for column in _columns_of(kept, read):
+        if normalize_name(column) not in map(normalize_name, ignored):
+            _check_unmarked(kept, column, ignored)
     return kept
 
 
@@ -102,22 +115,33 @@ def _word_in(row: Row, column: str) -> str:
 
 
 def _words(name: str) -> frozenset[str]:
-    return frozenset(re.split(r"[\W_]+", normalize_name(name)))
+    """Return a name's words, also in camel case, and each run of two or three as one word, such as "optout"."""
+    words = re.split(r"[\W_]+", normalize_name(re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name)))
+    return frozenset("".join(words[start : start + count]) for start in range(len(words)) for count in (1, 2, 3))
+
+
+def _check_unmarked(rows: Sequence[Row], column: str, ignored: Collection[str]) -> None:
+    words = [_word_in(row, column) for row in rows]
+    marks = {word for word in set(words) if _suggests_invalid(column, word)} if any(words) else set()
+    if marked := [row for row, word in zip(rows, words, strict=True) if word in marks]:
+        flag = shlex.quote(f"data.ignore_columns={json.dumps([*ignored, column], ensure_ascii=False)}")
+        raise DataError(
+            f"{marked[0].where}: column {column!r} may mark {len(marked):,} of {len(rows):,} records as not to be "
+            f"used; remove them from the file. If it means something else, rename it, or pass --set {flag}"
+        )
 
 
 def _suggests_invalid(column: str, word: str) -> bool:
     """Return whether a cell may mark its record as not valid."""
     named = _words(column)
-    cell_words = _words(word)
-    if named & _STATES:
-        return bool(cell_words & _AGAINST) and len(cell_words) <= _LONGEST_VERDICT
+    against = _AGAINST | _REFUSED if named & _CONSENT else _AGAINST
+    says_so = bool(_words(word) & against) and len(re.split(r"[\W_]+", word)) <= _LONGEST_VERDICT
     if named & _AGAINST:
-        return word in _YES
+        return says_so or word in _YES or bool(_MARK.fullmatch(word))
+    if named & _CONSENT:
+        return says_so or word in _NO or word.startswith("not ")
+    if named & _STATES:
+        return says_so
     if _LIKED in named:
         return word == "false"
     return word in _NO or (not word and "approver" in named)  # doccano's column, which holds the approver's name
-
-
-def _warn(what: str, column: str, found: Sequence[str], total: int, why: str) -> None:
-    if found:
-        log.warning(what, column=column, holds=sorted(set(found)), records=len(found), of=total, why=why)
