@@ -6,7 +6,6 @@ from datetime import date, datetime, time, timedelta
 import numpy as np
 import pytest
 from openpyxl import Workbook
-from structlog.testing import capture_logs
 
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_data
@@ -19,7 +18,7 @@ from raflora.worker.data.records.labels import Labels
 from raflora.worker.data.records.targets import LabelSetReader, NumberReader
 from raflora.worker.prediction.records import rows_in
 from raflora.worker.readers import xlsx_rows
-from raflora.worker.readers.reading import read_rows
+from raflora.worker.readers.reading import read_lines, read_rows
 from raflora.worker.readers.rows import DataError, NumberText
 
 TABLE = [["text", "label"], ["good", "yes"], ["bad", "no"]]
@@ -255,12 +254,19 @@ def test_a_comment_beside_the_first_record_does_not_make_it_the_header(tmp_path)
     assert [record["Source"] for record in values(styled(tmp_path, table))] == ["one", "two"]
 
 
-def test_hidden_rows_are_read_and_counted(tmp_path):
+@pytest.mark.parametrize("row", [b'<row r="3" hidden="1"', b"<row hidden='true'", b'<row r="3" ht="0"'])
+def test_a_hidden_record_is_refused_but_a_list_keeps_it(tmp_path, row):
     path = saved(tmp_path, one=TABLE)
-    rewritten(path, lambda xml: xml.replace(b'<row r="2"', b'<row r="2" hidden="1"'))
-    with capture_logs() as logs:
-        assert values(path) == RECORDS
-    assert [log["rows"] for log in logs] == [1]
+    rewritten(path, lambda xml: xml.replace(b'<row r="3"', row))
+    with pytest.raises(DataError, match="row 3: is hidden or filtered out"):
+        values(path)
+    assert [list(line.cells) for line in read_lines(path)] == TABLE
+
+
+def test_a_hidden_title_is_no_record(tmp_path):
+    path = saved(tmp_path, one=[["Notes"], *TABLE])
+    rewritten(path, lambda xml: xml.replace(b'<row r="1"', b'<row r="1" hidden="1"'))
+    assert values(path) == RECORDS
 
 
 @pytest.mark.parametrize(("task", "labels"), [("regression", ["y=0..9"]), ("sequence-classification", ["no", "yes"])])

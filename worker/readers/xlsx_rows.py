@@ -28,7 +28,9 @@ _WORDS = re.compile(r".*([^\W\d]|%)")
 _OLD_OR_ENCRYPTED = b"\xd0\xcf\x11\xe0"
 # openpyxl's streaming reader reports neither merged ranges nor which of the saved values belong to formulas.
 _MERGED = re.compile(rb"""[<:]mergeCell\s+ref=["']([A-Z]+[0-9]+:[A-Z]+[0-9]+)""")
-_HIDDEN_ROW = re.compile(rb"""[<:]row\s[^<>]*hidden=["'](?:1|true)[^<>]*(?<!/)>""")
+_ROW = re.compile(rb"<(?:\w+:)?row(\s[^<>]*)?/?>")
+_ROW_NUMBER = re.compile(rb"""\sr=["']([0-9]+)""")
+_HIDDEN = re.compile(rb"""\s(?:hidden=["'](?:1|true)|ht=["']0(?:\.0*)?["'])""")
 _FORMULA = re.compile(rb"<(?:\w+:)?c\s([^<>]*)>\s*<(?:\w+:)?f\b[^<]*(?:</[^<]*)?(?:<(?:\w+:)?v>([^<]*))?")
 _REFERENCE = re.compile(rb"""\br=["']([A-Z]+[0-9]+)""")
 
@@ -43,6 +45,7 @@ class _Line:
     cells: Sequence[str]
     spans: Sequence[range] = ()  # the columns of each merged range
     merged_until: int = 0  # the last row of any of these ranges
+    is_hidden: bool = False  # by a filter or by hand
 
 
 def xlsx_rows(source: Path, columns: Columns) -> Iterator[Row]:
@@ -74,6 +77,11 @@ def xlsx_rows(source: Path, columns: Columns) -> Iterator[Row]:
             cells = _fitted(line.cells, width)
             is_header = line.cells in upper or (cells[0] in header and repeats_header(cells, header, where))
             if any(map(_is_filled, cells)) and not is_header:
+                if line.is_hidden:
+                    raise DataError(
+                        f"{where}: is hidden or filtered out, so it is unclear whether it may be used; clear the "
+                        "filter and unhide all rows, or copy the visible rows to a new workbook"
+                    )
                 cells = [
                     cell if title else cells[n]
                     for n, (cell, title) in enumerate(zip(_spread(line, width), titles, strict=True))
@@ -172,7 +180,11 @@ def _cells(file: BinaryIO, path: Path, name: str, *, is_only: bool = False) -> I
         with closing(_workbook(file, path)) as book:
             sheet = (_only_sheet if is_only and not name else _sheet)(book.worksheets, path, name)
             sheet.reset_dimensions()  # some programs record too small a range, which would drop rows
-            merged, unsaved = _merged_and_unsaved(book, sheet)
+            with sheet._get_source() as source:
+                content = source.read()
+            merged, unsaved = _merged_and_unsaved(book, content)
+            hidden = set(_hidden_rows(content))
+            del content
             active = list[tuple[range, int, str]]()  # the columns, the last row and the value of a merged range
             for number, row in enumerate(sheet.iter_rows(), start=1):
                 if number > _MAX_ROWS:
@@ -187,7 +199,8 @@ def _cells(file: BinaryIO, path: Path, name: str, *, is_only: bool = False) -> I
                 while cells and not _is_filled(cells[-1]):
                     cells.pop()
                 if has_values and cells:
-                    yield _Line(number, cells, [each[0] for each in active], max((e[1] for e in active), default=0))
+                    last = max((each[1] for each in active), default=0)
+                    yield _Line(number, cells, [each[0] for each in active], last, number in hidden)
     except DataError:
         raise
     except Exception as error:  # openpyxl passes on whatever zipfile, the XML parser or its own checks raise
@@ -231,14 +244,18 @@ def _only_sheet(sheets: Sequence[Any], path: Path, name: str) -> Any:
     return filled[0] if filled else _sheet(sheets, path, name)
 
 
-def _merged_and_unsaved(book: Any, sheet: Any) -> tuple[dict[int, list[tuple[range, int]]], set[str]]:
+def _hidden_rows(content: bytes) -> Iterator[int]:
+    number = 0
+    for attributes in _ROW.findall(content) if _HIDDEN.search(content) else ():
+        number = int(found[1]) if (found := _ROW_NUMBER.search(attributes)) else number + 1
+        if _HIDDEN.search(attributes):
+            yield number
+
+
+def _merged_and_unsaved(book: Any, content: bytes) -> tuple[dict[int, list[tuple[range, int]]], set[str]]:
     """Return the columns and the last row of the merged ranges by first row, and the formulas without a result."""
     from openpyxl.utils.cell import range_boundaries  # noqa: PLC0415
 
-    with sheet._get_source() as source:
-        content = source.read()
-    if num_hidden := len(_HIDDEN_ROW.findall(content)):
-        log.warning("hidden or filtered rows are read too", sheet=sheet.title, rows=num_hidden)
     merged: dict[int, list[tuple[range, int]]] = {}
     for reference in _MERGED.findall(content):
         left, top, right, bottom = range_boundaries(reference.decode())
