@@ -146,8 +146,8 @@ class DataConfig(Section):
     out of both splits and of personalization, and a running worker applies a change before it trains again. Unset:
     nobody is left out."""
     opt_out_may_match_nobody: bool = False
-    """Accept a list of opt-outs of which no ID is in the data, such as a national register. Otherwise such a list stops
-    the worker, because it may hold another kind of ID."""
+    """Accept a list of opt-outs that is empty, or of which no ID is in the data, such as a national register. Otherwise
+    such a list stops the worker, because its export may have failed, or it may hold another kind of ID."""
     replace_identifiers: bool | None = None
     """Replace persons' names and numbers with invented ones before a model that writes text is trained. Set it to false
     to train them, as for a staff directory; every site can then read them. Unset: true, except at a site that joined

@@ -213,7 +213,7 @@ async def test_an_opt_out_counts_from_the_next_round_and_a_finished_federation_c
     listed = Path("opt-outs.txt").absolute()
     listed.write_text("")
     async with serving(config):
-        a = await joined(run, "a", [f'data.opt_out="{listed}"'])
+        a = await joined(run, "a", [f'data.opt_out="{listed}"', "data.opt_out_may_match_nobody=true"])
         b = await joined(run, "b")
         working = asyncio.create_task(work(a))
         while not json.loads(await run("clients", *OPERATOR, *JSON))["clients"]:

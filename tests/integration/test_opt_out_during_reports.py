@@ -25,7 +25,12 @@ FEDERATION = (
     *("rounds.num_rounds=1", "rounds.min_clients=1", "rounds.quorum=1", "training.local_steps=2"),
     *("training.replay=false", "evaluation.scored_answers=0"),
 )
-SITE = ("compared_prompts=1", "data.group_column=patient_id", "data.opt_out=opt-outs.txt")
+SITE = (
+    "compared_prompts=1",
+    "data.group_column=patient_id",
+    "data.opt_out=opt-outs.txt",
+    "data.opt_out_may_match_nobody=true",
+)
 LISTED = Path("opt-outs.txt")
 PAGE = "comparison.html"
 AUDIT_REPORTS = {"recited-identifiers.json", "exposed-records.json"}

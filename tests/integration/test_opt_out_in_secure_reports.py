@@ -59,7 +59,9 @@ async def test_the_last_round_keeps_its_class_counts_and_their_totals(tmp_path, 
     listed = tmp_path / "opt-outs.txt"
     listed.write_text("p59\n")
     async with serving(config), reach(Connection(identity=Path("fed/operator"))) as channel:
-        sites = [await joined(capsys, name) for name in "bcd"] + [await joined(capsys, "a", f'data.opt_out="{listed}"')]
+        sites = [await joined(capsys, name) for name in "bcd"] + [
+            await joined(capsys, "a", f'data.opt_out="{listed}"', "data.opt_out_may_match_nobody=true")
+        ]
         working = asyncio.gather(*map(work, sites))
         async for answer in Observer(channel).status.WatchStatus(status_pb2.WatchStatusRequest(), timeout=300):
             if answer.status.round == 2:

@@ -151,9 +151,11 @@ def test_a_line_without_an_id_is_counted(tmp_path):
     assert [(line["event"], line["lines"]) for line in logs] == [("opt-outs without an ID", 2)]
 
 
-def test_a_list_may_be_empty_and_a_register_may_match_nobody(tmp_path):
-    assert removed_by(written(tmp_path, "")) == removed_by(written(tmp_path, "patient_id\n")) == set()
-    assert removed_by(written(tmp_path, "943 476 5919\n"), opt_out_may_match_nobody=True) == set()
+@pytest.mark.parametrize("text", ["", "patient_id\n", "943 476 5919\n"])
+def test_a_list_that_matches_nobody_must_be_confirmed(text, tmp_path):
+    with pytest.raises(DataError, match="opt_out_may_match_nobody"):
+        removed_by(written(tmp_path, text))
+    assert removed_by(written(tmp_path, text), opt_out_may_match_nobody=True) == set()
 
 
 @pytest.mark.parametrize(

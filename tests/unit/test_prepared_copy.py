@@ -109,7 +109,7 @@ def test_any_change_rebuilds_the_copy(site):
     site.records.note(Use.TRAINED, 1)
     for file, old, new in (
         (site.folder / "a.jsonl", b"is 5", b"is 6"),
-        (site.folder / "out.txt", b"p1", b"p2"),
+        (site.folder / "out.txt", b"p1", b"p1\np2"),
         (site.model.folder / "tokenizer_config.json", b"{", b"{ "),
         (site.copy / "train.arrow", b"ARROW1", b""),
     ):

@@ -255,13 +255,21 @@ def test_the_training_file_as_test_file_is_evaluated_but_gives_no_leakage_test(s
         found.records.members(0)
 
 
-def test_a_list_of_opt_outs_that_has_become_empty_stops_the_site(site):
-    (site / "list.txt").touch()
-    options = {"group_column": "patient_id", "opt_out": site / "list.txt"}
+@pytest.mark.parametrize("change", ["shortened", "emptied", "no list", "no groups", "damaged"])
+def test_a_person_who_opted_out_returns_only_if_the_site_confirms_it(site, change):
+    first, second, *_ = dict.fromkeys(one["patient_id"] for one in NOTES)
+    (site / "list.txt").write_text(f"{first}\n{second}\n")
+    options = {"group_column": "patient_id", "opt_out": site / "list.txt", "opt_out_may_match_nobody": True}
     loaded(site, NOTES, **options)
-    egress.record(site / "state", egress.EgressEntry(egress.OPT_OUT, words="persons who opted out: 2"), time="then")
-    with pytest.raises(DataError, match="listed persons before"):
+    loaded(site, NOTES[::-1], **options)
+    (site / "list.txt").write_text("" if change == "emptied" else f"{first}\n")
+    options = {"no list": {"group_column": "patient_id"}, "no groups": {}}.get(change, options)
+    if change == "damaged":
+        (site / "state/opted-out.bin").write_bytes(b"cut")
+    with pytest.raises(DataError, match="is damaged" if change == "damaged" else "opted out.*delete .*opted-out.bin"):
         loaded(site, NOTES, **options)
+    (site / "state/opted-out.bin").unlink()
+    loaded(site, NOTES, **options)
 
 
 def test_a_failed_first_start_is_no_join(site):
@@ -345,7 +353,7 @@ def test_with_a_budget_a_convention_must_be_stated(records, options, cure, tmp_p
 def test_with_a_budget_no_record_removes_or_keeps_others(tmp_path):
     unclear = [one | {"status": "discarded" if one["n"] < 5 else f"ward {one['n']}"} for one in NOTES]
     with pytest.raises(DataError, match="rejects this record"):
-        loaded(tmp_path, unclear, epsilon=8)
+        loaded(tmp_path, unclear, epsilon=8, ignore_columns=("status",))
     with pytest.raises(DataError, match="max_examples"):
         loaded(tmp_path, NOTES, epsilon=8, max_examples=100)
     copies = saved(tmp_path, [one | {"text": "Note 0"} for one in NOTES[200:240]], name="test")

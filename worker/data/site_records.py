@@ -12,7 +12,6 @@ import structlog
 from raflora.worker import egress
 from raflora.worker.config import WorkerConfig
 from raflora.worker.data.loading import ExampleStore, LocalData
-from raflora.worker.data.site.opt_outs import NOBODY_LISTED
 from raflora.worker.data.site.splitting import SiteHistory, SiteSplit
 from raflora.worker.data.site.used_records import UsedRecords
 from raflora.worker.readers.reading import file_of
@@ -83,8 +82,6 @@ def open_records(config: WorkerConfig, order: ModelOrder, data: LocalData, *, ma
         rule = replace(rule, has_read_identifiers=True)
     if config.evaluator or not state_dir.is_dir():
         return SiteRecords(data.split, UsedRecords(rule))
-    if data.opt_outs == NOBODY_LISTED and not config.data.opt_out_may_match_nobody:
-        _check_list_was_empty(config)
     if rule.is_legacy:
         rule = _compared(rule, config, data)
     if rule.changed_digest:
@@ -100,16 +97,6 @@ def open_records(config: WorkerConfig, order: ModelOrder, data: LocalData, *, ma
     if rule.is_legacy and not records.used and not rule.changed_digest:
         _note_earlier_uses(records, state_dir)
     return records
-
-
-def _check_list_was_empty(config: WorkerConfig) -> None:
-    """Raise DataError if the list of opt-outs has lost all of its entries, as after a failed export."""
-    counted = [entry["words"] for entry in egress.read_entries(config.state_dir)[0] if entry["kind"] == egress.OPT_OUT]
-    if counted and counted[-1] != NOBODY_LISTED:
-        raise DataError(
-            f"data.opt_out: {config.data.opt_out} is empty, but it listed persons before; restore it, or confirm that "
-            "with data.opt_out_may_match_nobody = true"
-        )
 
 
 def _note_earlier_uses(records: SiteRecords, state_dir: Path) -> None:

@@ -3,18 +3,19 @@
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 import structlog
 
 from raflora.worker.config import DataConfig
 from raflora.worker.data.groups import written_groups_of
+from raflora.worker.data.site import past_opt_outs
 from raflora.worker.data.site.opt_out_list import KEPT_DIGITS, KnownIds, listed_ids
 from raflora.worker.readers.person_ids import canonical_id, has_lost_digits, padded_id, spellings_of
 from raflora.worker.readers.reading import read_lines
 from raflora.worker.readers.rows import DataError, Row
 
 _COUNTED = "persons who opted out: {}, with {} records; listed but not found: {}"
-NOBODY_LISTED = _COUNTED.format(0, 0, 0)
 _SHOWN = 5  # places per log line
 
 log = structlog.get_logger()
@@ -71,6 +72,16 @@ def without_opt_outs(
     return kept, tested, counted
 
 
+def check_nobody_returns(state_dir: Path, rows: Sequence[Row], kept: Sequence[Row], config: DataConfig) -> None:
+    """Remember who is in `rows` but not `kept`. Raises DataError if `kept` has a person who was left out before."""
+    if config.opt_out is None and not (state_dir / past_opt_outs.FILE).exists():
+        return
+    if not config.has_groups:
+        return past_opt_outs.check_and_note(state_dir, gone=(), staying=None)
+    everybody, staying = ({padded_id(name) for name in written_groups_of(own, config) if name} for own in (rows, kept))
+    past_opt_outs.check_and_note(state_dir, gone=everybody - staying, staying=staying)
+
+
 def listed_among(written: Sequence[str | None], config: DataConfig) -> set[str]:
     """Return those of these IDs that `config.opt_out` lists in any spelling. Raises DataError."""
     file = _file_of(written, config, tells_apart=False)
@@ -116,12 +127,15 @@ def _read_list(config: DataConfig, files: Sequence[_File]) -> dict[str, str]:
         if num_empty == len(listed):
             raise DataError(f"data.opt_out: {config.opt_out}: the column of IDs is empty in all {num_empty} lines")
         log.warning("opt-outs without an ID", lines=num_empty, of=len(listed), why="nobody is left out for them")
-    if not listed:
-        log.warning("the list of opt-outs is empty", file=str(config.opt_out), why="nobody is left out")
     return {padded_id(cell): where for where, cell in listed if cell}
 
 
 def _check_matches(config: DataConfig, num_listed: int, unknown: Sequence[str]) -> None:
+    if not num_listed and not config.opt_out_may_match_nobody:
+        raise DataError(
+            f"data.opt_out: {config.opt_out} is empty; export it again. If nobody has opted out yet, confirm that with "
+            "data.opt_out_may_match_nobody = true"
+        )
     if num_listed and len(unknown) == num_listed and not config.opt_out_may_match_nobody:
         raise DataError(
             f"data.opt_out: none of the {num_listed:,} IDs in {config.opt_out} is in the data; check that the list has "
