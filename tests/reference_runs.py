@@ -242,7 +242,7 @@ def _start_workers(mode, address, trainer=_COMMAND):
     if mode.startswith("recipe-5"):  # a privacy budget would fix the rounds
         policies = {}
     sites = (site_of(Path(), address, name, SitePolicy.model_validate(policies.get(name, {}))) for name in RANKS)
-    only_rounds = {"home": "off", "compared_prompts": 0}
+    only_rounds = {"home": "off", "compared_prompts": 0, "without_privacy_budget": True}
     return asyncio.gather(*(work(site.model_copy(update=only_rounds), trainer) for site in sites))
 
 

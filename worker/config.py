@@ -520,6 +520,9 @@ class WorkerConfig(Section):
     state_dir: Path = Path("worker-state")
     """Folder for the worker's persistent state: its identity, the egress log, the privacy ledger and the personalized
     adapter. Do not delete it."""
+    without_privacy_budget: bool = False
+    """Train without noise, although the federation proposes a privacy budget or this site has had one. Otherwise a
+    worker without `policy.privacy` stops there. Joining with `--epsilon 0` sets it."""
     home: Literal["auto", "meanwhile", "afterwards", "off"] = "auto"
     """Personalization: when to train this site's personalized adapter and compare it with a local-only baseline.
     `meanwhile`: start while the device is idle between rounds. `afterwards`: after the last round. `off`: never.

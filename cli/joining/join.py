@@ -90,6 +90,7 @@ _ANSWER_SECONDS = 60.0
 _PROXY_SECONDS = 30.0
 _TOKEN_FILE = "coordinator.join_token_file"  # noqa: S105
 _EPSILON = "policy.privacy.epsilon"
+_NO_BUDGET = "without_privacy_budget"
 _GAIN = "policy.may_send_gain"
 _SHORT_GAIN = "your gain (scores alone and together), readable even with secure aggregation"
 _MAX_LENGTH = "data.max_length"
@@ -105,7 +106,8 @@ _NEED_CONSENT |= {
     "data.personal_values",
     "data.identifier_classifiers",
 }
-_WEAKER = {"policy.privacy.shared_noise": "true", "policy.require_masked": "false"}  # these values need it too
+# These values need it too.
+_WEAKER = {"policy.privacy.shared_noise": "true", "policy.require_masked": "false", _NO_BUDGET: "true"}
 _CONVENTIONS = {
     "option_columns": "the options follow the question",
     "json_columns": "these cells are read as lists or objects",
@@ -172,6 +174,7 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
     given |= {"model.path": _toml_string(joining.model)} if joining.model else {}
     given |= {"rank": str(joining.rank)} if joining.rank else {}
     given |= {_EPSILON: str(joining.epsilon)} if joining.epsilon else {}
+    given |= {_NO_BUDGET: "true"} if joining.epsilon == 0 and _EPSILON not in earlier else {}
     given |= _parsed(set_)
     changed = {key: value for key, value in given.items() if not _is_same(key, value, earlier)}
     if earlier and not changed:
@@ -214,8 +217,7 @@ async def _confirmed(
     handshake = await _fetch_handshake(
         with_policy_file(_settings_of({"model.path": '"?"', **_without_budget(settings)}))
     )
-    has_declined = joining.epsilon == 0 or (inherited and _EPSILON not in settings)
-    if handshake.protection is Protection.PRIVATE and not has_declined and not draft.evaluator:
+    if handshake.protection is Protection.PRIVATE and not draft.without_privacy_budget and not draft.evaluator:
         settings = {_EPSILON: str(handshake.epsilon), "policy.privacy.metrics": '"noised"'} | settings
     proposed = with_policy_file(_settings_of({"model.path": '"?"', **settings}))
     if handshake.protection is Protection.PRIVATE and is_new_consent(proposed, earlier):

@@ -65,10 +65,18 @@ class Source:
 
     @property
     def epsilon(self) -> float | None:
-        """The privacy budget under which its site has trained."""
+        """The privacy budget of its site, or else the largest one of the federation's sites."""
         past = read_history(self.owner) if self.owner else None
         budget = past.settings.policy.privacy if past else None
-        return budget.epsilon if budget else None
+        if budget:
+            return budget.epsilon
+        return self.origin.protection.max_epsilon if self.origin.protection else None
+
+    @property
+    def trains_core(self) -> bool:
+        """Whether its federation trained core matrices, as a private one does."""
+        past = read_history(self.owner) if self.owner else None
+        return past.federation.load.order.trains_core if past else self.origin.method == "core"
 
 
 def read_source(folder: Path) -> Source:

@@ -18,7 +18,7 @@ from pydantic import ValidationError
 
 from raflora.cli.admin.authority import ACCESS_DAYS, open_authority
 from raflora.cli.results.origin import Origin
-from raflora.cli.results.sharing import Accept, Risk, check_may_leave, findings_on, read_source
+from raflora.cli.results.sharing import Accept, Finding, Risk, Source, check_may_leave, findings_on, read_source
 from raflora.cli.setup.init_model import (
     EXAMPLE,
     UNKNOWN_HEAD,
@@ -193,7 +193,7 @@ def init(
     text = note = ""
     if settings not in found and from_adapter is not None:
         start = adapter_in(from_adapter)
-        text, note = _warm_settings(place, start, subject, updates)
+        text, note = _warm_settings(place, start, subject, updates, accept)
         note += _check_warm_start(start, accept)
     elif settings not in found:
         sections = model_sections(subject, ask=ask)
@@ -359,13 +359,15 @@ def _print_next_steps(note: str, text: str, folder: Path) -> None:
 
 
 def _warm_settings(
-    place: Mapping[str, str], path: Path, subject: ModelOptions, updates: UpdateOptions
+    place: Mapping[str, str], path: Path, subject: ModelOptions, updates: UpdateOptions, accepted: Collection[Risk] = ()
 ) -> tuple[str, str]:
     """Return the text of federation.toml for a warm start, and a line on what is kept. Raises ConfigError."""
     folder = read_folder(path.resolve())
     fewest, notes = _earlier_protection(folder.origin)
     if folder.origin and not subject.model and "/" not in folder.origin.base_model:
         subject = replace(subject, model=local_base(path, folder.origin))
+    if folder.origin and updates.epsilon is None and "no-budget" not in accepted:
+        updates = _with_budget_of(read_source(path), updates)
     if fewest and updates.masked is False:
         notes.append("Secure aggregation is turned off: unlike for this adapter, the coordinator sees every update.")
     text = _settings(place, warm_sections(folder, subject), updates, max(fewest, MIN_ORGANISATIONS))
@@ -376,6 +378,19 @@ def _warm_settings(
         raise ConfigError(f"--from-adapter {path}: {'.'.join(map(str, first['loc']))}: {first['msg']}") from None
     start = rehearse(folder.given, config, subject.model or folder.given.base_model)
     return text, "\n".join([f"Warm start at global rank {config.adapter.global_rank}: {start.sentence}", *notes, ""])
+
+
+def _with_budget_of(source: Source, updates: UpdateOptions) -> UpdateOptions:
+    """Propose the budget of a private federation's adapter again. Raises Failed if a budget cannot be carried over."""
+    if (epsilon := source.epsilon) is None:
+        return updates
+    if updates.masked is False or not source.trains_core:
+        why = (
+            f"they were trained with epsilon {epsilon:g}, which this federation could not propose, so each site would "
+            "have to set policy.privacy itself"
+        )
+        check_may_leave([Finding("no-budget", why)], ())
+    return replace(updates, epsilon=epsilon)
 
 
 def _check_warm_start(folder: Path, accepted: Collection[Risk]) -> str:
@@ -389,15 +404,14 @@ def _check_warm_start(folder: Path, accepted: Collection[Risk]) -> str:
 
 
 def _earlier_protection(origin: Origin | None) -> tuple[int, list[str]]:
-    """Return the organizations in an export's secure sums (0: it had none), and notes on what `init` cannot keep."""
+    """Return the organizations in an export's secure sums (0: it had none), and notes on its protection."""
     if origin is None:
         return 0, []
-    budget = "A privacy budget is each site's own setting (policy.privacy), which `raflora init` cannot carry over."
     if (known := origin.protection) is None:
         unknown = "This export does not record whether secure aggregation or differential privacy protected it."
         is_masked = origin.method == "raflora-factors"  # those releases wrote it only for secure aggregation
-        return MIN_ORGANISATIONS if is_masked else 0, [unknown, budget]
-    notes = [f"Differential privacy: {known.budgets_in_words}.", budget] if known.num_private_sites else []
+        return MIN_ORGANISATIONS if is_masked else 0, [unknown]
+    notes = [f"Differential privacy: {known.budgets_in_words}."] if known.num_private_sites else []
     return max(known.min_organisations, MIN_ORGANISATIONS) if known.secure_aggregation else 0, notes
 
 

@@ -22,8 +22,10 @@ from raflora.cli.results.origin import read_origin
 from raflora.cli.support.roles import settings_of
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker import egress
+from raflora.worker.agent.guard.policy import PolicyRefused
+from raflora.worker.agent.privacy.spending import check_budget_is_kept
 from raflora.worker.agent.run import work
-from raflora.worker.config import WorkerConfig
+from raflora.worker.config import SitePolicy, WorkerConfig
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
@@ -205,6 +207,10 @@ async def test_a_private_run_stays_within_its_bound_and_is_not_tested_at_the_ope
     record.write_text(json.dumps(json.loads(record.read_text()) | {"site_adapter": "home"}))
     notes = " ".join(json.loads(await run("audit", "a", "--adapter", "adapter", *JSON, code=1))["notes"])
     assert ("bounds every attack" in notes, "was trained without noise" in notes) == (False, True)
+    shutil.copytree("adapter", "a/own")
+    assert "does not cover its own model" in await run("export", "own", "--from", "a/own", code=1)
+    with pytest.raises(PolicyRefused, match="trained under one before"):
+        check_budget_is_kept(sites[0].model_copy(update={"policy": SitePolicy()}), proposed=0)
 
 
 @pytest.mark.nightly

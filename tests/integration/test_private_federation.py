@@ -23,6 +23,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.secure_aggregation import merging
 from raflora.worker import egress
 from raflora.worker.agent.auth.certificates import identity_in, key_in
+from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.loop import Agent
 from raflora.worker.agent.privacy.ledger import trainings_in
 from raflora.worker.agent.run import work
@@ -91,6 +92,18 @@ async def test_one_flag_gives_a_private_model_with_a_score(task, tmp_path, monke
     report = json.loads(await run(capsys, "privacy", "--config", "a.toml", "--format", "json"))
     assert (report["unit"], report["delta"]) == ("person", 1e-5)
     assert 7.9 < report["spent"] <= 8
+    await run(capsys, "init", "next", "--from-adapter", "adapter", "--model", "model")
+    assert settings_of(CoordinatorConfig, Path("next/federation.toml")).aggregation.epsilon == 8
+
+
+async def test_a_worker_without_a_budget_stops_unless_it_has_declined_one(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    task = "sequence-classification"
+    async with serving(await founded(task, tmp_path, capsys)):
+        site, _ = await joined(task, "a", capsys, epsilon=0)
+        assert site.without_privacy_budget
+        with pytest.raises(PolicyRefused, match="no privacy budget, but the federation proposes epsilon 8"):
+            await work(site.model_copy(update={"without_privacy_budget": False}))
 
 
 @pytest.mark.nightly

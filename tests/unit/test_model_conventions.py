@@ -312,14 +312,15 @@ def test_added_tokens_are_refused_by_name(tmp_path: Path, capsys: Any, rows: int
     assert not (tmp_path / "fed").exists()
 
 
+NO_BUDGET = "--accept=no-budget"
 SECURE = ProtectionSummary(True, 4, 5, 2, 8.0, 1e-5)
 
 
 @pytest.mark.parametrize(
     ("protection", "method", "flags", "fewest", "words"),
     [
-        (SECURE, "raflora-factors", [], 4, "2 of 5 sites claimed a privacy budget, with epsilon up to 8"),
-        (SECURE, "raflora-factors", ["--no-secure-aggregation"], 0, "Secure aggregation is turned off"),
+        (SECURE, "raflora-factors", [NO_BUDGET], 4, "2 of 5 sites claimed a privacy budget, with epsilon up to 8"),
+        (SECURE, "raflora-factors", ["--no-secure-aggregation", NO_BUDGET], 0, "Secure aggregation is turned off"),
         (ProtectionSummary(False, 0, 2, 0), "raflora-factors", [], 3, "Secure aggregation is on"),
         (None, "raflora-factors", [], 3, "does not record"),
         (None, "core", [], 3, "does not record"),
@@ -331,6 +332,9 @@ def test_a_warm_start_does_not_weaken_protection_in_silence(
     folder = saved_adapter(tmp_path)
     origin = Origin("f", "model", "", "causal-lm", (), (), (), "", "", method, 1, 1, 2, 2, "0", protection=protection)
     write_origin(folder, origin)
+    if NO_BUDGET in flags:
+        assert main(["init", str(tmp_path / "fed"), "--from-adapter", str(folder), *flags[:-1]]) == 1
+        assert "trained with epsilon 8" in capsys.readouterr().err
     assert main(["init", str(tmp_path / "fed"), "--from-adapter", str(folder), *flags]) == 0
     settings = tomllib.loads((tmp_path / "fed/federation.toml").read_text())
     assert settings["aggregation"].get("masked", False) == bool(fewest)

@@ -88,7 +88,7 @@ from raflora.worker.agent.privacy.counts import NoisedCounts, has_noised_counts,
 from raflora.worker.agent.privacy.disclosure import claim_of, reported_examples, reported_speed
 from raflora.worker.agent.privacy.ledger import unit_of
 from raflora.worker.agent.privacy.shared_ledger import set_up_ledger
-from raflora.worker.agent.privacy.spending import check_private_site
+from raflora.worker.agent.privacy.spending import check_budget_is_kept, check_private_site
 from raflora.worker.agent.privacy.units import PrivacyUnit
 from raflora.worker.agent.profiling.measurement import ResolvedConfig, apply_probe
 from raflora.worker.agent.result_cache import compute_data_stamp, keep_checkpoints
@@ -232,6 +232,7 @@ class Agent:
         if is_older(handshake.software_version, than=software_version()):
             log.warning("the coordinator is older than this worker: upgrade it first", worker=software_version())
         await asyncio.to_thread(set_up_ledger, config, handshake.federation)
+        await self._refuse_unless(lambda: check_budget_is_kept(config, handshake.epsilon))
         self._opt_outs = opt_out_stamp(config.data)
         before = await asyncio.to_thread(compute_data_stamp, config, model.task)
         # The name is for the trainer's log. A core matrix's rank may exceed max_rank, which valid settings cannot say.
@@ -258,7 +259,7 @@ class Agent:
         what = "test" if config.evaluator else "training"
         await self._refuse_unless(lambda: policy.check_examples(config.policy, examples, what))
         if handshake.protection is Protection.PRIVATE and not config.evaluator:
-            await self._refuse_unless(lambda: check_private_site(config, handshake.epsilon), is_shared=True)
+            await self._refuse_unless(lambda: check_private_site(config), is_shared=True)
         return settled.on(loaded), loaded
 
     async def _load_in_trainer(self, order: Load) -> Loaded:

@@ -32,16 +32,28 @@ _MAX_NOISE_RATIO = 5.0  # over the first round's or evaluation's; only what roun
 log = structlog.get_logger()
 
 
-def check_private_site(config: WorkerConfig, proposed: float) -> None:
+def check_budget_is_kept(config: WorkerConfig, proposed: float) -> None:
+    """Raise PolicyRefused if the site lacks a budget that is proposed or was spent, and has not declined it."""
+    if config.policy.privacy is not None or config.without_privacy_budget or config.evaluator:
+        return
+    if proposed:
+        why = f"the federation proposes epsilon {proposed:g}"
+    elif entries_in(config.state_dir):
+        why = "these records were trained under one before"
+    else:
+        return
+    raise PolicyRefused(
+        f"site policy: this site has no privacy budget, but {why}; set policy.privacy.epsilon, or train without noise "
+        "with without_privacy_budget = true"
+    )
+
+
+def check_private_site(config: WorkerConfig) -> None:
     """Raise PolicyRefused if this site cannot compute noised sums. Warn about what it leaves out of them."""
     if config.launch.is_group or config.data.packing:
         raise PolicyRefused("a private federation clips each record in one process; remove [launch] and data.packing")
     check_shared_noise(config.policy, is_new_site=not has_legacy_budget(config.state_dir))
-    if config.policy.privacy is None:
-        log.warning(
-            "this site adds no noise", why=f"policy.privacy.epsilon is not set; the federation proposes {proposed:g}"
-        )
-    elif not config.policy.sends_noised_counts:
+    if config.policy.privacy is not None and not config.policy.sends_noised_counts:
         log.warning("this site withholds a report", why='set policy.privacy.metrics = "noised" to add to the score')
 
 
