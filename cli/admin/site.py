@@ -15,6 +15,8 @@ from rich.table import Table
 from raflora.cli.admin.authority import DEFAULT_FOLDER, AuthorityAccess, AuthorityFolder, hint, open_authority
 from raflora.cli.support.formatting import NOTHING, counted
 from raflora.cli.support.output import Format, print_screen
+from raflora.cli.support.own_files import check_replaceable
+from raflora.common.auth.join_token import TOKEN_PREFIX
 from raflora.common.errors import ConfigError
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import read_toml
@@ -62,6 +64,7 @@ def add(
     if if_missing and is_active and (out is None or out.exists()):
         hint(f"site {name} already exists; nothing was changed")
         return
+    check_replaceable(out, TOKEN_PREFIX)
     address = coordinator or addresses_of(access.address)[0]  # older workers accept only a single address
     site, token = access.issuer.invite(name, workers=workers, days=days, again=again or if_missing, address=address)
     access.record(f"site add {name} --workers {workers}")

@@ -40,8 +40,9 @@ from raflora.cli.planning.probe import probe
 from raflora.cli.planning.probe_federation import handshake_from_coordinator
 from raflora.cli.results.loading import is_namespaced_hub_id
 from raflora.cli.support.formatting import plain
+from raflora.cli.support.own_files import check_replaceable
 from raflora.cli.support.roles import settings_of
-from raflora.common.auth.join_token import JoinToken, parse_join_token
+from raflora.common.auth.join_token import TOKEN_PREFIX, JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError, ProxyFailed
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.settings import read_toml
@@ -167,6 +168,7 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
     if _exists(file):
         _check_same_federation(file, token)
     if given_file is None:
+        check_replaceable(token_file, TOKEN_PREFIX)
         write_durably(token_file, f"{token.text}\n".encode(), mode=0o600)
     earlier = _flattened(read_toml(file)) if _exists(file) else {}
     given = {"data.train": _toml_string(str(joining.data))}

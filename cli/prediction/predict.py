@@ -75,6 +75,7 @@ def predict(
         Path | None, Parameter(help="The file to write: .csv, .tsv or .jsonl. With --compare, also .html or none.")
     ] = None,
     compare: Annotated[bool, Parameter(help="Show a language model's answers without and with the adapter.")] = False,
+    overwrite: Annotated[bool, Parameter(help="Replace the file of --out if it exists.")] = False,
     options: PredictionOptions = PredictionOptions(),
     base: BaseModelOptions = BaseModelOptions(),
     format: Annotated[Format, Parameter(help="The format of the summary and the metrics.")] = "table",
@@ -85,7 +86,7 @@ def predict(
     training. If they have labels, the metrics are printed too. The base model and all records are checked first.
     """
     if out is not None:
-        check_output(out, file_of(file), may_be_page=compare)
+        check_output(out, file_of(file), may_be_page=compare, overwrite=overwrite)
     elif not compare:
         raise ConfigError("raflora predict: --out with a value is required; `raflora predict --help`")
     if not file_of(file).exists() and not is_pattern(file):

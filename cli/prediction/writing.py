@@ -1,6 +1,6 @@
 """The file of predictions: each input record with the model's output, as CSV, TSV or JSON Lines.
 
-The file appears only when it is complete.
+The file appears only when it is complete, and only its owner can read it.
 """
 
 import csv
@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ _FORMULA = re.compile(r"[\t\r\n]|\s*[=+\-@\uff1d\uff0b\uff0d\uff20]")  # a sprea
 _SIGNED_NUMBER = re.compile(r"-[0-9]+([.,][0-9]+)?")
 _ROW = "row"
 _DIGITS = 6
+_for_the_owner = partial(os.open, mode=0o600)
 
 
 @dataclass(frozen=True)
@@ -85,7 +87,7 @@ def column_names(inputs: Sequence[str], predicted: Sequence[str]) -> Sequence[st
     return (_ROW, *copied, *predicted)
 
 
-def check_output(out: Path, source: Path, *, may_be_page: bool = False) -> None:
+def check_output(out: Path, source: Path, *, may_be_page: bool = False, overwrite: bool = False) -> None:
     """Raise ConfigError unless the predictions can be written to `out`."""
     suffixes = [*_SEPARATORS, PAGE_SUFFIX] if may_be_page else list(_SEPARATORS)
     if out.suffix.lower() not in suffixes or out.is_dir():
@@ -94,6 +96,8 @@ def check_output(out: Path, source: Path, *, may_be_page: bool = False) -> None:
         raise ConfigError(f"--out {out}: {out.parent} is not a folder that can be written to")
     if out.exists() and source.exists() and out.samefile(source):
         raise ConfigError(f"--out {out}: is the input file; choose another name")
+    if out.exists() and not overwrite:
+        raise ConfigError(f"--out {out}: exists; choose another name, or pass --overwrite")
 
 
 @contextmanager
@@ -104,7 +108,7 @@ def writer_to(out: Path, names: Sequence[str]) -> Iterator[Callable[[Sequence[An
     # Without a byte-order mark, Excel reads UTF-8 as a legacy encoding.
     encoding = "utf-8-sig" if separator else "utf-8"
     try:
-        with part.open("w", encoding=encoding, errors="replace", newline="") as file:
+        with open(part, "w", encoding=encoding, errors="replace", newline="", opener=_for_the_owner) as file:
             if separator:
                 table = csv.writer(file, delimiter=separator, quoting=csv.QUOTE_NONNUMERIC)
                 table.writerow(map(spreadsheet_cell, names))

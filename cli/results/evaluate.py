@@ -19,6 +19,7 @@ from raflora.cli.support.base_location import named_base
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import NOTHING, plain
 from raflora.cli.support.output import Format, print_screen
+from raflora.cli.support.own_files import check_replaceable
 from raflora.cli.support.site_model import adapter_in
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably
@@ -90,6 +91,7 @@ def evaluate(
         raise Failed('`raflora evaluate` needs lm-eval; install it with: pip install "raflora[evaluation]"')
     if asking.include_path is not None and not asking.include_path.is_dir():
         raise ConfigError(f"--include-path {asking.include_path}: is not a folder")
+    check_replaceable(out, '"lm_eval": ')
     names = _names_in(tasks)
     folder = adapter_in(folder)
     origin = _origin_of(folder)

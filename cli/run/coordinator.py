@@ -16,7 +16,7 @@ from cyclopts import Parameter
 from raflora.cli.results.origin import origin_of_published
 from raflora.cli.setup.initial_adapter import read_initial_adapter
 from raflora.cli.support.roles import settings_of
-from raflora.common.errors import DatabaseAway, NotLeader, TooBusy, Unavailable
+from raflora.common.errors import ConfigError, DatabaseAway, NotLeader, TooBusy, Unavailable
 from raflora.common.lora.adapter import Adapter, Array
 from raflora.common.lora.codec import rounded_to
 from raflora.common.lora.target_range import in_target_units
@@ -32,8 +32,8 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.server import run_coordinator
 from raflora.coordinator.servicers.handshake import sent_by_sites
 from raflora.coordinator.stores.leader_lock import wait_for_server
-from raflora.worker.model_record import write_origin
-from raflora.worker.peft_format import write_peft_folder
+from raflora.worker.model_record import record_in, write_origin
+from raflora.worker.peft_format import WEIGHTS_FILE, write_peft_folder
 
 if TYPE_CHECKING:
     from raflora.coordinator.global_adapter.publishing import PublishedAdapter
@@ -63,6 +63,7 @@ async def coordinator(
     raise_limit()
     set_up_logs(settings.log_format, settings.log_level, role="coordinator", federation=settings.name)
     folder = settings.export_dir
+    _check_export_dir(settings)
     is_restarted = take_restart_marker()
     asked = sent_by_sites(settings) if folder else []
     try:
@@ -80,6 +81,17 @@ async def coordinator(
         log.warning("beginning anew, to wait for the first place", why=str(error))
         await asyncio.to_thread(wait_for_server, settings.store.journal)
         restart_process()
+
+
+def _check_export_dir(settings: CoordinatorConfig) -> None:
+    """Raise ConfigError if the exports would replace an adapter that is not this federation's."""
+    folder = settings.export_dir
+    if folder is None or not (folder / WEIGHTS_FILE).exists():
+        return
+    # A crash may have interrupted this federation's first export before its record.
+    record = record_in(folder)
+    if record.federation != settings.name if record else not settings.state_dir.exists():
+        raise ConfigError(f"export_dir: {folder} holds an adapter of another origin; move it, or choose another folder")
 
 
 def restart_process() -> NoReturn:

@@ -1,6 +1,8 @@
 """`raflora digits`: writes the built-in example to files, so that regular workers can train on it."""
 
+import filecmp
 import shutil
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated
 
@@ -38,8 +40,16 @@ def digits(
     else:
         names = [f"worker-{number}" for number in range(1, (clients or 0) + 1)]
         parts = {folder / name / "train.jsonl": part for name, part in example.sites_for(names).items()}
+    _check_free(folder, [*parts, folder / "test.jsonl", folder / "base-model"], example.BASE_FOLDER)
     shutil.copytree(example.BASE_FOLDER, folder / "base-model", dirs_exist_ok=True)
     print(f"base model  {folder / 'base-model'}")
     for path, part in {**parts, folder / "test.jsonl": task.test}.items():
         example.write_jsonl(part, path)
         print(f"{len(part.labels):4} digits  {path}")
+
+
+def _check_free(folder: Path, paths: Iterable[Path], base: Path) -> None:
+    """Raise ConfigError if any of the paths exists, unless the folder holds the example already."""
+    is_example = filecmp.cmpfiles(base, folder / "base-model", ["config.json"], shallow=False)[0]
+    if not is_example and (taken := next(filter(Path.exists, paths), None)):
+        raise ConfigError(f"{taken}: exists, and this command did not write it; choose another folder")

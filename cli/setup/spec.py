@@ -9,6 +9,7 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from raflora.cli.support.errors import Failed
+from raflora.cli.support.own_files import check_replaceable
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.worker.config import ModelConfig
@@ -42,6 +43,7 @@ def spec(
     Set adapter.spec in the coordinator's settings to the resulting file, so that the coordinator does not have to trust
     a worker for this information.
     """
+    check_replaceable(out, '{\n  "base_model_digest": ')
     if find_spec("torch") is None or find_spec("peft") is None:
         raise Failed('`raflora spec` needs torch and peft; install them with: pip install "raflora[worker]"')
     silence_libraries()  # must run before the imports below load the libraries

@@ -38,6 +38,7 @@ from raflora.cli.studies.simulate import (
 )
 from raflora.cli.support.errors import ExitCode
 from raflora.cli.support.output import stdout_console
+from raflora.cli.support.own_files import check_replaceable
 from raflora.common.errors import ConfigError
 from raflora.common.version import software_version
 from raflora.simulation.schedule import TUNING
@@ -51,6 +52,8 @@ PLOTS_FOLDER = "pictures"
 
 Experiment = Annotated[str, Parameter(help="Results folders, experiment files or names of built-in experiments.")]
 Baseline = Annotated[str, Parameter(help="The arm to compare against. Default: the FlexLoRA arm, or the first arm.")]
+
+_PAGE_MARK = ": raflora experiment</title>"
 
 
 @dataclass(frozen=True)
@@ -155,6 +158,7 @@ def _check_output_paths(out: Path | None, png: Path | None) -> None:
         files = [each for each in (folder, *folder.parents) if each.is_file()] if folder else []
         if files:
             raise ConfigError(f"{option}: {files[0]} is a file, but a folder is needed; choose another path")
+    check_replaceable(out, _PAGE_MARK)
 
 
 def _read(folder: Path, baseline: str) -> _Comparison:
@@ -191,6 +195,7 @@ def _write(compared: _Comparison, page: Path, plots: Path) -> None:
         f"{datetime.now(UTC).date().isoformat()}",
         missing=tuple(name_of(plan) for plan in missing_runs(experiment, outcome)),
     )
+    check_replaceable(page, _PAGE_MARK)
     page.parent.mkdir(parents=True, exist_ok=True)
     page.write_text(render(report), encoding="utf-8")
     stages = {run.key.stage for run in outcome.results.runs} - {TUNING}

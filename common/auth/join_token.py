@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass
 from raflora.common.auth.identity import is_name
 from raflora.common.errors import BadJoinToken
 
-_PREFIX = "raflora-join-1."
+TOKEN_PREFIX = "raflora-join-1."  # noqa: S105 - not a secret
 _MAX_CHARACTERS = 16_384
 _MAX_BYTES = 65_536  # after decompression
 
@@ -32,15 +32,15 @@ class JoinToken:
     def text(self) -> str:
         """The token encoded as one line of text."""
         packed = zlib.compress(json.dumps(asdict(self), separators=(",", ":")).encode(), 9)
-        return _PREFIX + base64.urlsafe_b64encode(packed).decode().rstrip("=")
+        return TOKEN_PREFIX + base64.urlsafe_b64encode(packed).decode().rstrip("=")
 
 
 def parse_join_token(text: str) -> JoinToken:
     """Decode a join token. Raises BadJoinToken if it is malformed, without quoting the input."""
     text = "".join(text.split())  # terminals and mail programs break long lines
-    if not text.startswith(_PREFIX) or len(text) > _MAX_CHARACTERS:
-        raise BadJoinToken(f"this is not a join token: expected a line that begins with {_PREFIX}")
-    body = text.removeprefix(_PREFIX)
+    if not text.startswith(TOKEN_PREFIX) or len(text) > _MAX_CHARACTERS:
+        raise BadJoinToken(f"this is not a join token: expected a line that begins with {TOKEN_PREFIX}")
+    body = text.removeprefix(TOKEN_PREFIX)
     try:
         packed = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
         unpack = zlib.decompressobj()

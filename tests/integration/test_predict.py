@@ -44,7 +44,9 @@ def predicted(folder: Path, source: Path, capsys: Capture, *more: str) -> tuple[
     """Run the command, and return the rows that it wrote and its report."""
     capsys.readouterr()
     out = source.parent / "out.csv"
-    assert main(["predict", str(folder / "adapter"), str(source), "--out", str(out), "--format", "json", *more]) == 0
+    flags = ["--out", str(out), "--overwrite", "--format", "json", *more]
+    assert main(["predict", str(folder / "adapter"), str(source), *flags]) == 0
+    assert out.stat().st_mode & 0o077 == 0
     with out.open(encoding="utf-8-sig", newline="") as file:
         return list(csv.DictReader(file)), json.loads(capsys.readouterr().out)["report"]
 
@@ -113,7 +115,7 @@ def test_a_wrong_label_column_or_base_model_is_an_error_that_changes_nothing(
     out = tmp_path / "out.csv"
     out.write_text("earlier")
     flags = [str(save_bert(tmp_path / flag, layers=2)) if flag == "other" else flag for flag in flags]
-    assert main(["predict", str(texts[0] / "adapter"), str(source), "--out", str(out), *flags]) == 2
+    assert main(["predict", str(texts[0] / "adapter"), str(source), "--out", str(out), "--overwrite", *flags]) == 2
     assert message in capsys.readouterr().err
     assert out.read_text() == "earlier"
 
