@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 Results = Sequence[tuple[Row, ComparedRecord | None]]  # None for a skipped record
 _MAX_PRINTED = 10
 _COLUMNS = ("base_prediction", "prediction", "base_loss", "loss", "base_rouge_l", "rouge_l")
+_COLUMNS_OF_CUTS = ("base_prediction_truncated", "prediction_truncated")
 
 
 def report_comparison(results: Results, survey: "Survey", out: Path | None, *, is_json: bool) -> None:
@@ -33,7 +34,7 @@ def report_comparison(results: Results, survey: "Survey", out: Path | None, *, i
     if out is not None and out.suffix.lower() == PAGE_SUFFIX:
         write_durably(out, comparison_page(records, notes))
     elif out is not None:
-        with writer_to(out, column_names(survey.columns, _COLUMNS)) as write:
+        with writer_to(out, column_names(survey.columns, _COLUMNS + _COLUMNS_OF_CUTS)) as write:
             for number, (row, record) in enumerate(results, start=1):
                 write([number, *map(row.values.get, survey.columns), *_cells(record)])
     if is_json:
@@ -50,10 +51,19 @@ def report_comparison(results: Results, survey: "Survey", out: Path | None, *, i
 
 def _cells(record: ComparedRecord | None) -> Sequence[Any]:
     if record is None:
-        return [None] * len(_COLUMNS)
+        return [None] * len(_COLUMNS + _COLUMNS_OF_CUTS)
     base = record.base
     adapter = record.adapter
-    return [base.text, adapter.text, base.loss, adapter.loss, base.rouge_l, adapter.rouge_l]
+    return [
+        base.text,
+        adapter.text,
+        base.loss,
+        adapter.loss,
+        base.rouge_l,
+        adapter.rouge_l,
+        base.is_cut,
+        adapter.is_cut,
+    ]
 
 
 def _side_by_side(records: Sequence[ComparedRecord]) -> Table:

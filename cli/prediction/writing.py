@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from raflora.common.errors import ConfigError
-from raflora.common.tasks import Target, task_spec
+from raflora.common.tasks import Input, Target, task_spec
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.tasks.predictions import Prediction
 
@@ -49,16 +49,25 @@ class OutputColumns:
         return ("prediction", *confidence, *(f"probability_{label}" for label in self.labels))
 
     @property
+    def marks(self) -> Mapping[str, str]:
+        """The columns that say what was cut off, each with its field of a prediction. NER reads long texts whole."""
+        spec = task_spec(self.task)
+        cuts_input = spec.is_language_model or (not spec.reads_files and spec.input is not Input.FEATURES)
+        marks = {"input_truncated": "is_input_truncated"} if cuts_input and spec.target is not Target.TAGS else {}
+        return marks | ({} if spec.has_head else {"prediction_truncated": "is_text_truncated"})
+
+    @property
     def names(self) -> Sequence[str]:
         """All columns."""
-        return column_names(self.copied, self.predicted)
+        return column_names(self.copied, (*self.predicted, *self.marks))
 
     def cells(self, number: int, row: Row, prediction: Prediction | None) -> list[Any]:
         """Return the values of one record. Those of the model are None if it was skipped."""
         values = row.values
         if self.bulky and not isinstance(cell := values.get(self.bulky), str):
             values = {**values, self.bulky: cell.get("path") if isinstance(cell, Mapping) else None}
-        return [number, *map(values.get, self.copied), *self._output(prediction)]
+        marks = (prediction and getattr(prediction, name) for name in self.marks.values())
+        return [number, *map(values.get, self.copied), *self._output(prediction), *marks]
 
     def _output(self, prediction: Prediction | None) -> Sequence[Any]:
         if prediction is None:

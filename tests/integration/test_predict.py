@@ -79,6 +79,8 @@ def test_texts_are_truncated_as_in_training_and_scored_like_scikit_learn(
     rows, report = predicted(texts[0], written(tmp_path / "in.jsonl", records), capsys, "--batch-size", "2")
     wanted = stock_probabilities(*texts, inputs, 8)
     assert [row["text"] for row in rows] == inputs
+    lengths = map(len, AutoTokenizer.from_pretrained(texts[0] / "base")(inputs)["input_ids"])
+    assert [row["input_truncated"] for row in rows] == [str(length > 8) for length in lengths]
     assert np.allclose([[float(row[f"probability_{mood}"]) for mood in MOODS] for row in rows], wanted, atol=1e-5)
     assert [row["prediction"] for row in rows] == [MOODS[best] for best in wanted.argmax(1)]
     found = {name: each["value"] for name, each in report["metrics"].items()}

@@ -123,3 +123,13 @@ def test_python_and_a_file_show_the_model_its_options(tmp_path, monkeypatch):
     Path("new.csv").write_text("question,option_a,option_b\nWho?,Ada,Bo\n")
     assert main(["predict", "adapter", "new.csv", "--out", "out.jsonl", "--max-new-tokens", "6"]) == 0
     assert {json.loads(Path("out.jsonl").read_text())["prediction"]} == set(others) != {bare}
+
+
+def test_a_cut_prompt_and_a_cut_answer_are_marked(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    save_export(save_published(Path("base"), "llama"), Path("adapter"))
+    longest = json.loads(Path("base/config.json").read_text())["max_position_embeddings"]
+    Path("new.csv").write_text(f"prompt\nWho?\n{'Who? ' * longest}\n")
+    assert main(["predict", "adapter", "new.csv", "--out", "out.jsonl", "--max-new-tokens", "2"]) == 0
+    rows = map(json.loads, Path("out.jsonl").read_text().splitlines())
+    assert [(row["input_truncated"], row["prediction_truncated"]) for row in rows] == [(False, True), (True, True)]

@@ -153,7 +153,16 @@ class AnswerWriter:
         answers = self._generate(prompts, known, batch_size)
         if tally is not None:
             self._score(rows, answers, batch_size, tally)
-        return [Prediction(text=answer.text, reasoning=answer.reasoning) for answer in answers]
+        room = longest_input(self._model.base) - self._options.max_new_tokens
+        return [
+            Prediction(
+                text=answer.text,
+                reasoning=answer.reasoning,
+                is_input_truncated=len(prompt) > room,
+                is_text_truncated=answer.is_cut,
+            )
+            for prompt, answer in zip(prompts, answers, strict=True)
+        ]
 
     def _score(self, rows: Sequence[Row], last: Sequence[Answer], batch_size: int, tally: AnswerTally) -> None:
         """Add the records that have a reference, for which the model also writes their earlier answers."""

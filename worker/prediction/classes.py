@@ -1,6 +1,7 @@
 """Inference with a model that has a head: a classifier or a regression on texts, images or features."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -87,7 +88,8 @@ class Classifier:
     def predict(self, rows: Sequence[Row], batch_size: int, tally: Any = None) -> list[Prediction]:
         """See TaskModel."""
         examples = [self._preparation.inputs(row) for row in rows]
-        self._num_cut += sum(map(self._preparation.is_truncated, rows, examples)) if self._has_texts else 0
+        were_cut = [*map(self._preparation.is_truncated, rows, examples)] if self._has_texts else [False] * len(rows)
+        self._num_cut += sum(were_cut)
         self._num_records += len(rows)
         logits = np.empty((len(rows), len(self._labels)))
         with evaluation_mode(self._model.live):
@@ -96,4 +98,5 @@ class Classifier:
         scores = self._task.scores(logits)
         if tally is not None:
             tally.add(rows, scores)
-        return [self._task.prediction(each, self._labels) for each in scores.tolist()]
+        found = (self._task.prediction(each, self._labels) for each in scores.tolist())
+        return [replace(each, is_input_truncated=is_cut) for each, is_cut in zip(found, were_cut, strict=True)]

@@ -66,20 +66,23 @@ class TextWriter:
         """See TaskModel."""
         examples = [self._preparation.inputs(row) for row in rows]
         collator = self._preparation.collator
-        if not self._is_speech:  # a recording that is too long is refused
-            self._preparation.warn_truncated(rows)
+        # A recording that is too long is refused.
+        cut_inputs = [False] * len(rows) if self._is_speech else self._preparation.warn_truncated(rows)
         references = [None if tally is None else self._records.reference(row) for row in rows]
         examples = [one | ({REFERENCE: text} if text else {}) for one, text in zip(examples, references, strict=True)]
         texts = write_texts(
             self._model, examples, collator, self._most, batch=batch_size, report=lambda *_: None, cuts=self.cuts
         )
+        cut_texts = self.cuts.were_cut[len(self.cuts.were_cut) - len(texts) :]
         if tally is not None:
-            results = zip(rows, references, texts, self.cuts.were_cut[-len(texts) :], strict=True)
-            for row, reference, text, is_cut in results:
+            for row, reference, text, is_cut in zip(rows, references, texts, cut_texts, strict=True):
                 if reference is None:
                     continue
                 accepted = (reference, *other_answers(row, self._records.config))
                 tally.terms.append(self._records.task.compare([closest(accepted, text)], [text], [is_cut]))
                 if not self._is_speech:
                     tally.answered.append(AnsweredRecord(accepted, text))
-        return [Prediction(text=text) for text in texts]
+        return [
+            Prediction(text=text, is_input_truncated=cut_input, is_text_truncated=cut_text)
+            for text, cut_input, cut_text in zip(texts, cut_inputs, cut_texts, strict=True)
+        ]

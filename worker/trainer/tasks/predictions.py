@@ -41,6 +41,8 @@ class Prediction:
         labels: The labels of a multi-label classifier whose probability is above 0.5.
         value: A regression's prediction, in the target's own units.
         reasoning: What a language model wrote before `text`, if its chat template sets reasoning apart.
+        is_input_truncated: Whether the model read only a part of the text, because it was too long.
+        is_text_truncated: Whether `text` ended at the limit of new tokens.
 
     Examples:
         >>> prediction = raflora.load("adapter").predict("a good film")
@@ -55,3 +57,5 @@ class Prediction:
     labels: tuple[str, ...] = ()
     value: float | None = None
     reasoning: str = ""
+    is_input_truncated: bool = False
+    is_text_truncated: bool = False

@@ -180,11 +180,12 @@ class _SourceTexts:
         warn_unwritable(sum(unknown in one["labels"] for one in found), len(rows))
         return PreparedExamples(found, len(rows), lengths=TextLengths(sources, most, num_cut))
 
-    def warn_truncated(self, rows: Sequence[Row]) -> None:
-        """Warn about the sources that `inputs` truncates."""
+    def warn_truncated(self, rows: Sequence[Row]) -> list[bool]:
+        """Warn about the sources that `inputs` truncates, and return for each record whether it is one."""
         sources = self._tokenizer([self._source(row) for row in rows], verbose=False)["input_ids"]
-        num_cut = sum(len(ids) > self._max_length for ids in sources)
-        warn_truncated(num_cut=num_cut, num_records=len(rows), max_length=self._max_length, limit=self._limit)
+        were_cut = [len(ids) > self._max_length for ids in sources]
+        warn_truncated(num_cut=sum(were_cut), num_records=len(rows), max_length=self._max_length, limit=self._limit)
+        return were_cut
 
     def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
         return row_fingerprints(rows, lambda row: text_fingerprint(self._source(row)))
