@@ -78,7 +78,7 @@ def compare(folder: Path, texts: Sequence[str], repetitions: int) -> None:
         "transformers.pipeline": timed(lambda: stock(list(texts), **options)),
         "pipeline, texts sorted by length": timed(lambda: stock(sorted(texts, key=len), **options)),
         "raflora.load(...).predict": timed(lambda: loaded.predict(texts)),
-        "raflora predict": timed(lambda: predict(folder / "adapter", source, out=folder / "out.csv")),
+        "raflora predict": timed(lambda: predict(folder / "adapter", source, out=folder / "out.csv", overwrite=True)),
     }
     with contextlib.redirect_stdout(io.StringIO()):
         turns = take_turns(contenders, repetitions, warm_ups=0)

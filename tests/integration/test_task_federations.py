@@ -94,7 +94,7 @@ async def test_a_task_needs_no_written_settings(
     options += ("--config", "a.toml") if spec.target is Target.CLASS or spec.is_language_model else ()
     options += ("--set", "data.text_column=note") if "note" in case.record(0, tmp_path) else ()
     for folder in ("adapter", "merged"):
-        report = json.loads(await run(capsys, "predict", folder, everything, *options))["report"]
+        report = json.loads(await run(capsys, "predict", folder, everything, "--overwrite", *options))["report"]
         for name in {"accuracy", "f1", "r2", "rmse", "rouge_l", "wer"} & last["federated_metrics"].keys():
             found = report["metrics"][name]["value"]
             expected = last["federated_metrics"][name]
