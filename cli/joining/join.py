@@ -377,7 +377,7 @@ def _without_budget(settings: Settings) -> Settings:
 def _write(file: Path, settings: Settings, changed: Iterable[str]) -> None:
     """Validate the settings and write them. An existing file is kept as a copy, because it may have comments."""
     _settings_of(settings)
-    mode = 0o666
+    mode = 0o600
     if file.exists():
         mode = file.stat().st_mode & 0o777
         write_durably(backup := file.with_suffix(".toml.old"), file.read_bytes(), mode)

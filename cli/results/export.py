@@ -594,9 +594,11 @@ def prepare_destination(folder: Path, *, overwrite: bool) -> Path:
 def staged(folder: Path) -> Iterator[Path]:
     """Yield an empty staging folder next to `folder`. Its contents are moved there on success, otherwise deleted."""
     staging = folder.with_name(f".{folder.name}.{secrets.token_hex(4)}")
-    staging.mkdir()
+    staging.mkdir(mode=0o700)
     try:
         yield staging
+        for name in files_in(staging):
+            (staging / name).chmod(0o600)
         _put_in_place(staging, folder)
     finally:
         shutil.rmtree(staging, ignore_errors=True)

@@ -38,14 +38,14 @@ if _sync_file_range is not None:
     _sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
 
 
-def write_durably(path: Path, content: bytes, mode: int = 0o666) -> None:
-    """Write a file atomically: after a crash it is either complete or absent. The umask applies to `mode`."""
+def write_durably(path: Path, content: bytes, mode: int = 0o600) -> None:
+    """Write a file atomically: after a crash it is either complete or absent. By default, it is its owner's alone."""
     with durable_file(path, mode) as file:
         file.write(content)
 
 
 @contextmanager
-def durable_file(path: Path, mode: int = 0o666) -> Iterator[BinaryIO]:
+def durable_file(path: Path, mode: int = 0o600) -> Iterator[BinaryIO]:
     """Like `write_durably`, for content that is written in pieces."""
     path.parent.mkdir(parents=True, exist_ok=True)
     # Two threads or processes may write the same content-addressed file at once.

@@ -122,7 +122,7 @@ class PartFile:
         self._digest = digest or RunningDigest()
         path.parent.mkdir(parents=True, exist_ok=True)
         # Unbuffered, so that a later flush cannot write bytes that a full disk has rejected.
-        self._file = path.open("r+b" if path.exists() else "w+b", buffering=0)
+        self._file = open(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b", buffering=0)  # noqa: SIM115
         reach("part.opened")
         self._written = self._file.seek(0, os.SEEK_END)
         self._synced = 0

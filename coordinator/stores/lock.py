@@ -12,6 +12,7 @@ from typing import Self
 
 from raflora.common.errors import StateInUse
 from raflora.common.system.failpoints import reach
+from raflora.common.system.private_folder import make_private_folder
 
 LOCK_FILE = "coordinator.lock"
 
@@ -42,8 +43,7 @@ def lock_state_folder(folder: Path) -> StateLock:
 
     Start helper processes with spawn: a forked child would inherit the lock and could outlive its parent.
     """
-    folder.parent.mkdir(parents=True, exist_ok=True)
-    folder.mkdir(mode=0o700, exist_ok=True)  # the journal holds enrollment keys; an existing folder keeps its mode
+    make_private_folder(folder)  # the journal holds enrollment keys
     reach("folder.made")
     descriptor = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:

@@ -16,6 +16,7 @@ from pathlib import Path
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import sweep_parts, write_durably
 from raflora.common.system.failpoints import reach
+from raflora.common.system.private_folder import make_private_folder
 
 _ENROL_KEY = "enrol-key"
 _LOCK = "lock"
@@ -47,7 +48,7 @@ def enrol_key_of(state_dir: Path) -> str:
 def lock_state_dir(state_dir: Path) -> Iterator[None]:
     """Lock the state folder. Raises ConfigError if another worker holds the lock or the folder is unusable."""
     try:
-        state_dir.mkdir(parents=True, exist_ok=True)
+        make_private_folder(state_dir)
         reach("site.made")
         descriptor = os.open(state_dir / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:

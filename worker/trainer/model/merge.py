@@ -83,8 +83,6 @@ def merge(order: MergeRequest, into: Path) -> str:
         folder = with_chat_template(folder, order.chat_template, Path(scratch))
         written = _write_merged(order, folder, into)
         _copy_auxiliary_files(folder, into)
-    for weights in into.glob("*.safetensors"):  # these are created readable only by their owner
-        weights.chmod((into / _CONFIG).stat().st_mode)
     free_memory()  # so that only one copy of the model has to fit in memory
     _check_written(order, into, written)
     _set_pad_token(into)
