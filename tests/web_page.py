@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from canned_coordinator import Canned
 from trainer_fork_server import without_torch
 
+from raflora.cli.web.access_check import AccessCheck
 from raflora.common.lora.codec import digest_of
 from raflora.v1 import status_pb2 as pb
 
@@ -22,6 +23,12 @@ class PageProcess:
 
     process: "subprocess.Popen[str]"
     url: str
+
+    @property
+    def cookie(self) -> str:
+        """The Cookie header of a browser that has opened the address."""
+        token = self.url.partition("?token=")[2]
+        return f"{AccessCheck(frozenset(), token).cookie}={token}"
 
     def said(self, words: str) -> str:
         """The next line of its log with these words."""

@@ -1,8 +1,8 @@
 """Access control for the dashboard, as a pure function of the request's headers and login token.
 
-A dashboard on loopback needs no login, but it must reject unknown host names. Otherwise another website open in the
-same browser could point its own name at 127.0.0.1 and read everything (DNS rebinding). The attack needs a host name,
-so every IP address is accepted.
+Behind an authenticating proxy, the dashboard has no login, so it must reject unknown host names. Otherwise another
+website open in the same browser could point its own name at 127.0.0.1 and read everything (DNS rebinding). The attack
+needs a host name, so every IP address is accepted.
 """
 
 import hmac
@@ -22,7 +22,6 @@ class Verdict(Enum):
     WRONG_NAME = "wrong name"
     STRANGER = "stranger"  # a cross-origin request
     LOG_IN = "log in"
-    PROXIED = "proxied"  # a proxy would make a dashboard without a login public
 
 
 @dataclass(frozen=True)
@@ -34,7 +33,6 @@ class BrowserRequest:
     cookies: str = ""
     token: str = ""  # from the URL's query string
     is_foreign: bool = False  # a cross-site fetch; following a link from another website does not count
-    is_proxied: bool = False
 
 
 @dataclass(frozen=True)
@@ -43,7 +41,6 @@ class AccessCheck:
 
     names: frozenset[str]  # accepted in addition to IP addresses and localhost
     token: str = field(default="", repr=False)  # empty if no login is required
-    trusts_proxy: bool = False
 
     @property
     def cookie(self) -> str:
@@ -57,8 +54,6 @@ class AccessCheck:
             return Verdict.WRONG_NAME
         if asking.is_foreign or (asking.origin and asking.origin.partition("://")[2] != asking.host):
             return Verdict.STRANGER
-        if asking.is_proxied and not (self.token or self.trusts_proxy):
-            return Verdict.PROXIED
         if self.token and _same(asking.token, self.token):
             return Verdict.TAKE_THE_COOKIE  # even if logged in: the redirect removes the token from the address bar
         is_known = not self.token or _same(_cookie_in(asking.cookies, self.cookie), self.token)

@@ -34,13 +34,7 @@ from raflora.common.system.file_stamp import file_stamp_of
 MAX_BROWSERS = 200  # concurrent requests; further connections are closed, and the browser retries
 IDLE_TIMEOUT_SECONDS = 20.0  # the socket timeout for an idle browser
 _SENT_BYTES = 1 << 18
-_PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-IP")
 _REFUSALS = {
-    Verdict.PROXIED: (
-        HTTPStatus.FORBIDDEN,
-        "This request came through a proxy, but the dashboard has no login. Start `raflora web` with --url set to the "
-        "URL that you entered.",
-    ),
     Verdict.WRONG_NAME: (
         HTTPStatus.MISDIRECTED_REQUEST,
         "Unknown host name. Start `raflora web` with --url set to the URL that you entered.",
@@ -79,7 +73,6 @@ class Settings:
     key: str
     coordinator: str
     files: list[str | None] | None  # the Tls files for the connection to the coordinator; None for no TLS
-    trusts_proxy: bool = False  # a proxy authenticates, so its requests need no login
 
 
 class DashboardServer(ThreadingHTTPServer):
@@ -99,7 +92,7 @@ class DashboardServer(ThreadingHTTPServer):
         host = f"[{settings.host}]" if ":" in settings.host else settings.host
         self.url = settings.url.rstrip("/") or f"{scheme}://{host}:{self.server_address[1]}"
         token = secrets.token_urlsafe(24) if settings.needs_login else ""
-        self.doors = AccessCheck(frozenset({host_of(self.url)}), token, settings.trusts_proxy)
+        self.doors = AccessCheck(frozenset({host_of(self.url)}), token)
         self._slots = threading.BoundedSemaphore(MAX_BROWSERS)
         self._tls = (
             _ReloadingTlsContext(Path(settings.certificate), settings.key or None) if settings.certificate else None
@@ -168,9 +161,7 @@ class _Handler(BaseHTTPRequestHandler):
         header = self.headers.get
         is_foreign = header("Sec-Fetch-Site") == "cross-site" and header("Sec-Fetch-Mode") != "navigate"
         fields = header("Host", ""), header("Origin", ""), header("Cookie", ""), query.get("token", "")
-        # Without further settings, nginx adds none of these headers, but it speaks HTTP/1.0, which no browser does.
-        is_proxied = self.request_version == "HTTP/1.0" or any(map(header, _PROXY_HEADERS))
-        request = BrowserRequest(*fields, is_foreign=is_foreign, is_proxied=is_proxied)
+        request = BrowserRequest(*fields, is_foreign=is_foreign)
         access = self.server.doors
         match access.admit(request):
             case Verdict.COME_IN if path == "/api/adapter":

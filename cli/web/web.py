@@ -7,6 +7,7 @@ import ssl
 import sys
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from typing import Annotated
 
 from cyclopts import Parameter
 
@@ -31,28 +32,29 @@ class DashboardOptions:
     """The dashboard's address, certificate and login options."""
 
     listen: str = "127.0.0.1:7071"
-    """HOST:PORT to listen on; port 0 picks a free port. A non-loopback address requires the printed login URL."""
+    """HOST:PORT to listen on; port 0 picks a free port. A non-loopback address requires TLS."""
     url: str = ""
-    """The URL that browsers use, as with a proxy or a DNS name: https://fl.example.org. It turns on the login."""
+    """The URL that browsers use, as with a proxy or a DNS name: https://fl.example.org."""
     authority: Path | None = None
     """The folder created by `raflora init`. Its certificate authority (CA) issues the dashboard's certificate."""
     page_certificate: Path | None = None
     """A PEM file with your own certificate for the dashboard, including any intermediate certificates."""
     page_key: Path | None = None
     """A PEM file with the private key for --page-certificate."""
-    login: bool = False
-    """Require the login on loopback too, for example on a machine shared with other users."""
+    login: Annotated[bool, Parameter(show=False)] = False
+    """The default."""
     plain_http: bool = False
     """Allow a non-loopback address without TLS. Use this only behind a TLS proxy or on a private network."""
     without_login: bool = False
-    """Serve a public --url without the login, because a proxy in front of this loopback address authenticates."""
+    """Serve without the login, because a proxy in front of this loopback address authenticates."""
 
 
 def web(*, page: DashboardOptions = DashboardOptions(), connection: Connection = Connection()) -> None:
     """Serve a live web dashboard for the federation.
 
-    The dashboard shows everything that an observer may see. It runs until Ctrl-C and reconnects when the coordinator
-    restarts. Stopping it does not affect the federation. See `raflora docs monitoring`.
+    The dashboard shows everything that an observer may see, to whoever opens the printed URL. It runs until Ctrl-C
+    and reconnects when the coordinator restarts. Stopping it does not affect the federation.
+    See `raflora docs monitoring`.
     """
     settings = settings_for(page, connection)
     if page.authority is not None:
@@ -86,18 +88,16 @@ def settings_for(page: DashboardOptions, connection: Connection) -> Settings:
         )
     if page.without_login and (page.login or not is_local):
         raise ConfigError("--without-login needs a loopback --listen behind your own proxy, and excludes --login")
-    is_public = bool(page.url) and not is_loopback(f"[{host_of(page.url)}]:0")
     tls = connection.tls
     return Settings(
         host=host,
         port=int(port),
         url=page.url or _url_of(host, int(port), has_tls=has_tls),
-        needs_login=not page.without_login and (page.login or is_public or not is_local),
+        needs_login=not page.without_login,
         certificate=str(page.page_certificate or ""),
         key=str(page.page_key or ""),
         coordinator=connection.address,
         files=None if tls is None else [_text(tls.ca_file), _text(tls.certificate_file), _text(tls.key_file)],
-        trusts_proxy=page.without_login,
     )
 
 

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from urllib.parse import urljoin
 from urllib.request import Request, urlopen
 
 import pytest
@@ -69,7 +70,8 @@ async def test_the_dashboard_exports_for_each_download_and_for_no_page(finished:
     with web(finished.address) as page:
 
         def read(path: str, method: str = "GET") -> bytes:
-            with urlopen(Request(page.url.rstrip("/") + path, method=method), timeout=60) as response:  # noqa: S310
+            request = Request(urljoin(page.url, path), headers={"Cookie": page.cookie}, method=method)  # noqa: S310
+            with urlopen(request, timeout=60) as response:  # noqa: S310
                 return bytes(response.read())
 
         await asyncio.to_thread(page.has_read)

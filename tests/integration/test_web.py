@@ -4,7 +4,6 @@ import asyncio
 import gzip
 import io
 import json
-import socket
 import ssl
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
@@ -41,6 +40,7 @@ def get(
         if tls
         else HTTPConnection(where.netloc, timeout=SECONDS)
     )
+    headers = {"Cookie": page.cookie} | headers
     made.request("GET", path, headers={name.replace("_", "-"): value for name, value in headers.items()})
     answer = made.getresponse()
     body = answer.read()
@@ -136,9 +136,10 @@ def test_the_dashboard_blocks_external_content_and_cross_origin_reads() -> None:
         assert get(page, "/%2e%2e/web.py")[0].status == 404
 
 
-def test_with_a_login_only_the_printed_url_opens_the_dashboard() -> None:
-    with serving(Canned()) as address, web(address, "--login") as page:
-        refused, why = get(page, "/api/now")
+def test_only_the_printed_url_opens_the_dashboard() -> None:
+    with serving(Canned()) as address, web(address) as page:
+        assert {get(page, path, Cookie="")[0].status for path in ("/", "/api/adapter", "/adapter.zip")} == {401}
+        refused, why = get(page, "/api/now", Cookie="")
         assert refused.status == 401
         assert b"`raflora web` printed" in why
         login = urlsplit(page.url)
@@ -154,23 +155,19 @@ def test_with_a_login_only_the_printed_url_opens_the_dashboard() -> None:
     [
         ({"url": "https://fl.example.org"}, True),
         ({"url": "http://10.0.0.7:8080"}, True),
-        ({"url": "http://localhost:9000"}, False),
+        ({"url": "http://localhost:9000"}, True),
         ({"url": "https://fl.example.org", "without_login": True}, False),
     ],
 )
-def test_a_public_url_needs_the_login_unless_it_is_turned_off_by_name(flags, needs_login) -> None:
+def test_the_dashboard_needs_the_login_unless_it_is_turned_off_by_name(flags, needs_login) -> None:
     assert settings_for(DashboardOptions(**flags), Connection()).needs_login is needs_login
 
 
-def test_a_dashboard_without_a_login_does_not_answer_a_proxy() -> None:
+def test_a_proxy_needs_the_login_unless_it_authenticates() -> None:
     with serving(Canned()) as address, web(address) as page:
-        refused, why = get(page, "/api/adapter", X_Forwarded_For="203.0.113.7")
-        assert (refused.status, b"--url" in why) == (403, True)
-        with socket.create_connection(("127.0.0.1", urlsplit(page.url).port), SECONDS) as nginx:
-            nginx.sendall(b"GET /api/adapter HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n")
-            assert nginx.recv(12).endswith(b" 403")
+        assert get(page, "/api/adapter", Cookie="", X_Forwarded_For="203.0.113.7")[0].status == 401
     with serving(Canned()) as address, web(address, "--without-login") as page:
-        assert get(page, "/", X_Forwarded_For="203.0.113.7")[0].status == 200
+        assert get(page, "/", Cookie="", X_Forwarded_For="203.0.113.7")[0].status == 200
 
 
 def test_the_dashboard_serves_a_certificate_from_the_federation_s_ca(tmp_path: Path) -> None:
