@@ -515,7 +515,10 @@ def _summary_lines(token: JoinToken, handshake: HandshakeResult, base: str, data
 def _examples(
     rows: Sequence[Row], found: DetectedColumns, labels: Sequence[str], task: str, config: DataConfig
 ) -> Iterator[str]:
-    """Yield a few records as input -> target, unless the reader selects the columns by name, and the unread columns."""
+    """Yield a few records as input -> target, unless the reader selects the columns by name, and the unread columns.
+
+    Only a terminal gets records, since any other output may end in a log.
+    """
     if found.given:
         second = found.columns.get("text_pair_column") or found.columns.get("context_column")
         inputs = [found.given, *([second] if second else [])]
@@ -525,7 +528,7 @@ def _examples(
             rows = mapped_table(Table(task, labels, rows, found.applied_to(config))).rows
             reader.look_at(rows)
         complete = (row for row in rows if {found.given, found.target or found.given} <= {*row.values})
-        for place, row in enumerate(islice(complete, _SHOWN)):
+        for place, row in enumerate(islice(complete, _SHOWN if sys.stdout.isatty() else 0)):
             texts = (plain(str(row.values.get(column) or "")) for column in inputs)
             shortened = (f"{text[:_SHOWN_CHARACTERS]}..." if text[_SHOWN_CHARACTERS:] else text for text in texts)
             example = f"            {' + '.join(shortened)}  ->  {plain(_target_of(row, found, reader))}"

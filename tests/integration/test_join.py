@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import pytest
@@ -77,7 +78,7 @@ async def test_a_token_and_a_file_become_settings_that_are_shown_and_kept(
 ) -> None:
     file = await ensure_settings(joining(token), ("policy.max_rank=16",))
     said = capsys.readouterr().out
-    assert "Chest pain since noon  ->  yes" in said
+    assert "Chest pain" not in said
     assert "sequence-classification: no, yes, perhaps" in said
     settings = settings_of(WorkerConfig, file)
     assert (settings.rank, settings.policy.max_rank, settings.model.path) == (8, 16, "/models/tiny")
@@ -148,6 +149,14 @@ async def test_a_rejected_record_needs_no_label(token: str, capsys: pytest.Captu
 def test_a_token_whose_site_is_a_path_is_damaged() -> None:
     with pytest.raises(BadJoinToken):
         parse_join_token(JoinToken("localhost:7070", "../../clinic-a", "", "", "").text)
+
+
+async def test_only_a_terminal_is_shown_a_record(token: str) -> None:
+    master, terminal = pty.openpty()
+    with os.fdopen(master, "rb", buffering=0) as screen, os.fdopen(terminal, "w") as stdout, redirect_stdout(stdout):
+        await ensure_settings(joining(token), ())
+        stdout.flush()
+        assert b"Chest pain since noon  ->  yes" in screen.read(4096)
 
 
 @pytest.mark.parametrize(("typed", "consents"), [(b"y\ny\n", True), (b"y\n\n", False)])
