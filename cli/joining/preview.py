@@ -163,7 +163,7 @@ async def data_lines(
     lines += [f"! {note}" for note in found.notes]
     lines += found.identifiers
     lines += [f"! {line}" for line in sketch_refusal(config, handshake, found.per_rank, config.rank)]
-    if found.example:
+    if found.example and sys.stdout.isatty():  # any other output may end in a log
         lines += [Line("one example as the model reads it, with the trained tokens in [[ ]]:"), Line(found.example)]
     return printable([*lines, *_system_message_lines(config, found)])
 

@@ -98,7 +98,7 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
     async with serving(config):
         first = await joined(run, "a", f"data.system_message={VOICE}")
         shown = " ".join(capsys.readouterr().out.split())
-        assert VOICE in shown
+        assert VOICE not in shown, "only a terminal gets the example"
         assert "policy.may_send_answer_scores=false" in shown
         second = await joined(run, "b", "policy.may_send_answer_scores=false", "compared_prompts=0")
         assert "data.system_message=" in capsys.readouterr().out
