@@ -136,7 +136,7 @@ class BaseModelOptions:
     revision: str | None = None
     """The Hub revision (commit) of the base model."""
     dtype: Dtype = "auto"
-    """The dtype of the merged weights. auto uses the dtype of the base model's files."""
+    """The dtype of the merged weights. auto is float32, since a narrower one rounds much of the adapter away."""
     offline: bool = False
     """Load the base model without using the network."""
 
@@ -470,9 +470,10 @@ def _merge(peft: Path, into: Path, origin: Origin, base: BaseModelOptions) -> st
     silence_libraries()  # must run before the next import loads them
     from raflora.worker.trainer.model.merge import MergeRequest, merge  # noqa: PLC0415 - torch is slow and optional
 
+    dtype: Dtype = "float32" if base.dtype == "auto" else base.dtype
     request = MergeRequest(
         model=ModelConfig(
-            path=base.model or "", revision=base.revision, dtype=base.dtype, offline=base.offline, device="cpu"
+            path=base.model or "", revision=base.revision, dtype=dtype, offline=base.offline, device="cpu"
         ),
         adapter=peft,
         base_model_digest=origin.base_model_digest,
@@ -483,14 +484,14 @@ def _merge(peft: Path, into: Path, origin: Origin, base: BaseModelOptions) -> st
         answer_ends=tuple(origin.answer_ends.values()),
     )
     try:
-        dtype = merge(request, into)
+        written = merge(request, into)
     except AdapterMismatch as error:
         raise Failed(str(error)) from None
     for path in peft.iterdir():
         path.unlink()
     peft.rmdir()
     write_into_merged(into, origin)
-    return dtype
+    return written
 
 
 def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOptions, base: BaseModelOptions) -> Usage:
@@ -516,7 +517,9 @@ def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOpt
     if form.for_ != "vllm":
         return Usage(load, warnings=unknown)
     if form.merged:
-        return Usage(load, tuple(serve_merged_lines(str(folder), origin)), (*unknown, *unknown_request(origin)))
+        return Usage(
+            load, tuple(serve_merged_lines(str(folder), origin, details.dtype)), (*unknown, *unknown_request(origin))
+        )
     server = Server(plain(here.base_model), details.written_rank, tuple(origin.answer_ends.values()), origin.asked)
     server = replace(server, variables=origin.template_variables)
     server = replace(server, has_chat_template=bool(origin.chat_template))

@@ -125,10 +125,13 @@ def serve_lines(name: str, folder: str, server: Server) -> list[str]:
     ]
 
 
-def serve_merged_lines(folder: str, origin: Origin) -> list[str]:
-    """Return the command that serves a merged model and, for a language model, an example request."""
+def serve_merged_lines(folder: str, origin: Origin, dtype: str = "float32") -> list[str]:
+    """Return the command that serves a merged model and, for a language model, an example request.
+
+    It names the dtype, since vLLM would load float32 weights in 16 bits.
+    """
     request = example_request(folder, origin.asked, variables=origin.template_variables)
-    return [f"vllm serve {quote(folder)}", *[request] * task_spec(origin.task).is_language_model]
+    return [f"vllm serve {quote(folder)} --dtype {dtype}", *[request] * task_spec(origin.task).is_language_model]
 
 
 def example_request(

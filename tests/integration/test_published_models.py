@@ -2,6 +2,7 @@
 
 import json
 import tomllib
+from pathlib import Path
 
 import pytest
 import torch
@@ -16,6 +17,7 @@ from transformers import AutoModelForCausalLM, AutoModelForImageTextToText
 import raflora
 from raflora.cli.main import main
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.peft_format import read_peft_folder
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer_protocol import ModelOrder
 
@@ -154,3 +156,15 @@ def test_init_refuses_what_no_site_can_train(options, words, tmp_path, capsys):
     assert main(["init", "fed", *options]) == 2
     assert words in capsys.readouterr().err
     assert not (tmp_path / "fed").exists()
+
+
+def test_a_merge_into_a_bfloat16_model_keeps_a_small_change(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    base = save_published(Path("base"), "llama")
+    AutoModelForCausalLM.from_pretrained(base).to(torch.bfloat16).save_pretrained(base)
+    adapter, scaling = read_peft_folder(save_export(base, Path("adapter"), scaling=2**-10))
+    assert main(["export", "merged", "--from", "adapter", "--merged", "--model", "base"]) == 0
+    before, after = (AutoModelForCausalLM.from_pretrained(each).float().state_dict() for each in (base, "merged"))
+    for name, factors in adapter.modules.items():
+        change = torch.tensor(scaling * factors.lora_B @ factors.lora_A)
+        assert (after[f"{name}.weight"] - before[f"{name}.weight"] - change).norm() < 0.01 * change.norm()
