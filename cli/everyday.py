@@ -18,7 +18,7 @@ COMMANDS: Mapping[str, tuple[str, ...]] = {
     "chat": ("--system", "--max-new-tokens"),
     "predict": ("--out", "--compare"),
     "audit": ("--adapter", "--all-sites", "--identity"),
-    "export": ("--from", "--identity", "--best", "--for", "--merged"),
+    "export": ("--from", "--identity", "--round", "--for", "--merged"),
 }
 
 # The settings of each file, with the situation that calls for them.

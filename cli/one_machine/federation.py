@@ -187,6 +187,7 @@ def newest_gain(state_dir: Path) -> Gain | None:
 async def run_export(export: Export, address: str, log: Path, nursery: Path | None = None) -> tuple[str, ...]:
     """Run `raflora export` and return its loading lines and warnings. Raises Failed if the export fails."""
     command = ["-m", "raflora.cli.main", "export", str(export.folder), "--coordinator", address, "--format", "json"]
+    command.append("--round=0")  # the screen shows the last round's scores
     if export.base_model:
         command += ["--model", export.base_model]
     if export.worker is not None:

@@ -34,7 +34,15 @@ from raflora.cli.results.loading import (
     loading_lines,
     unknown_base,
 )
-from raflora.cli.results.origin import Origin, origin_of, read_origin
+from raflora.cli.results.origin import (
+    BEST_FOLDER,
+    Origin,
+    PrivacySection,
+    origin_of,
+    privacy_section,
+    read_origin,
+    record_from,
+)
 from raflora.cli.results.preprocessing import preprocessing_warnings, write_into_merged, write_template_with_defaults
 from raflora.cli.results.report import ExportResult, Usage, as_json, lines_of
 from raflora.cli.results.sharing import Accept, audit_lines, check_may_leave, findings_on, read_source, recorded_risks
@@ -118,8 +126,8 @@ class ExportOptions:
     """List the clients by name in the model card. By default they are only counted."""
     worker: Path | None = None
     """A site's worker.toml, for a language model's prompt format if the sites did not report it or differ in it."""
-    round: UInt32 = 0
-    """Export this round's adapter, one of the kept rounds that `raflora status` lists. 0 exports the latest."""
+    round: UInt32 | None = None
+    """Export one of the kept rounds that `raflora status` lists, or with 0 the latest. Default: the best round."""
     initial: bool = False
     """Export round 0: the initial adapter, with its computed head if the federation has one."""
     with_base: bool = False
@@ -159,6 +167,7 @@ class LoadedAdapter:
     adapter: Adapter
     scaling: float
     origin: Origin
+    latest: PrivacySection | None = None  # of the coordinator's latest round, if another was asked for
 
 
 async def export(
@@ -166,7 +175,7 @@ async def export(
     /,
     *,
     form: ExportOptions = ExportOptions(),
-    best: Annotated[bool, Parameter(help="Export the best adapter so far instead of the latest.")] = False,
+    best: Annotated[bool, Parameter(help="Fail if no round is the best, instead of exporting the latest.")] = False,
     from_: Annotated[
         Path | None,
         Parameter(name="--from", help="Read an export or a worker's state folder instead of a coordinator."),
@@ -187,12 +196,13 @@ async def export(
     folder = prepare_destination(folder, overwrite=overwrite)
     if from_ is not None:
         from_ = adapter_in(from_)
+        from_ = _best_in(from_) if form.round is None else from_
         published = _from_folder(from_, form.rank)
     else:
         published = await _from_coordinator(connection, form, best=best, beside=folder)
     _check_form(form, published.origin)
     source = read_source(from_) if from_ else None
-    findings = findings_on(published.origin, source, is_sent=hub.push_to is not None)
+    findings = findings_on(published.origin, source, is_sent=hub.push_to is not None, latest=published.latest)
     check_may_leave(findings, accept)
     published = replace(published, origin=replace(published.origin, accepted_risks=recorded_risks(findings)))
     if form.merged and base.model is None and from_ is not None:
@@ -253,7 +263,7 @@ def _check_flags(
 def _check_source(form: ExportOptions, *, best: bool, from_: Path | None) -> None:
     if best and from_ is not None:
         raise ConfigError("--best needs a coordinator, so it cannot be combined with --from")
-    if form.round and (best or from_ is not None):
+    if (form.round is not None and best) or (form.round and from_ is not None):
         raise ConfigError("--round cannot be combined with --best or --from")
     if form.initial and (form.round or best or from_ is not None):
         raise ConfigError("--initial cannot be combined with --round, --best or --from")
@@ -288,8 +298,10 @@ def _check_form(form: ExportOptions, origin: Origin) -> None:
 
 
 async def _from_coordinator(connection: Connection, form: ExportOptions, *, best: bool, beside: Path) -> LoadedAdapter:
+    if form.round is None and not (best or form.initial):
+        best = (await _fetch_status(connection)).best.round > 0  # as in the status, round 0 is no result
     download = await fetch_adapter(
-        connection, form.rank, beside=beside, best=best, round=form.round, initial=form.initial
+        connection, form.rank, beside=beside, best=best, round=form.round or 0, initial=form.initial
     )
     try:
         adapter = read_adapter(download)
@@ -299,22 +311,51 @@ async def _from_coordinator(connection: Connection, form: ExportOptions, *, best
         download.path.unlink(missing_ok=True)
     origin = await _fetch_origin(connection, download.header, form, best=best)
     adapter = with_temperature(adapter, len(origin.labels), origin.temperature)
-    return LoadedAdapter(in_target_units(adapter, origin.task, origin.labels), download.header.scaling, origin)
+    latest = None
+    if origin.round and (best or form.round):
+        header = await fetch_header(connection, status_pb2.FetchAdapterRequest())
+        latest = privacy_section(record_from(header.privacy))
+    return LoadedAdapter(in_target_units(adapter, origin.task, origin.labels), download.header.scaling, origin, latest)
+
+
+async def _fetch_status(connection: Connection) -> status_pb2.FederationStatus:
+    async with reach(connection) as channel:
+        stub = status_pb2_grpc.StatusServiceStub(channel)
+        return (await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=connection.timeout_seconds)).status
 
 
 async def _fetch_origin(
     connection: Connection, header: status_pb2.AdapterHeader, form: ExportOptions, *, best: bool
 ) -> Origin:
-    async with reach(connection) as channel:
-        stub = status_pb2_grpc.StatusServiceStub(channel)
-        answer = await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=connection.timeout_seconds)
-    if best and not answer.status.HasField("best"):
+    status = await _fetch_status(connection)
+    if best and not status.HasField("best"):
         raise Failed(
-            f"--best: coordinator {connection.address} (version {plain(answer.status.software_version)}) has no "
+            f"--best: coordinator {connection.address} (version {plain(status.software_version)}) has no "
             "best adapter and sent the latest one; omit --best"
         )
     rounds = await list_rounds(connection)
-    return origin_of(header, answer.status, rounds.rounds, with_client_names=form.with_client_names)
+    return origin_of(header, status, rounds.rounds, with_client_names=form.with_client_names)
+
+
+def _best_in(folder: Path) -> Path:
+    """Return the best round's folder if this is an `export_dir` in which an earlier round is the best."""
+    if not (folder / BEST_FOLDER / RECORD_FILE).exists():
+        return folder
+    latest = read_origin(folder)
+    best = read_origin(folder / BEST_FOLDER)
+    # After a retraining without a site, it may be left over from the discarded rounds.
+    is_current = (best.manifest_digest, _num_withdrawn(best)) == (latest.manifest_digest, _num_withdrawn(latest))
+    if not (is_current and 0 < best.round < latest.round):
+        return folder
+    print(
+        plain(f"using {folder / BEST_FOLDER}: round {best.round} is the best; --round 0 takes the latest"),
+        file=sys.stderr,
+    )
+    return folder / BEST_FOLDER
+
+
+def _num_withdrawn(origin: Origin) -> int:
+    return sum(site.has_withdrawn for site in origin.privacy.sites) if origin.privacy else 0
 
 
 def _from_folder(folder: Path, rank: int) -> LoadedAdapter:

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from raflora.coordinator.global_adapter.publishing import PublishedAdapter
 
 _MAX_RECORD_BYTES = 256 << 20
+BEST_FOLDER = "best"  # subfolder of export_dir; the top level holds the latest adapter
 UPDATE_DIGITS = 16  # of each update's SHA-256
 
 

@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
-from raflora.cli.results.origin import Origin, read_origin
+from raflora.cli.results.origin import BEST_FOLDER, Origin, PrivacySection, read_origin
 from raflora.cli.results.privacy_section import withdrawn_inside
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
@@ -25,6 +25,7 @@ from raflora.worker.agent.identifier_results import failed_tests, has_passed, id
 from raflora.worker.agent.personalization.data_digest import OPT_OUTS
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.agent.personalization.site_model import SiteModel, changes_since, global_copy, site_model
+from raflora.worker.model_record import RECORD_FILE
 from raflora.worker.peft_format import WEIGHTS_FILE
 
 Risk = Literal["leakage", "withdrawn", "no-budget", "untested"]
@@ -93,9 +94,19 @@ def read_source(folder: Path) -> Source:
     return Source(folder, origin, digest, state_dirs, owner)
 
 
-def findings_on(origin: Origin, source: Source | None = None, *, is_sent: bool = False) -> list[Finding]:
-    """Return the reasons to keep weights back. If the command itself sends a site's weights, they need a test."""
+def findings_on(
+    origin: Origin, source: Source | None = None, *, is_sent: bool = False, latest: PrivacySection | None = None
+) -> list[Finding]:
+    """Return the reasons to keep weights back. If the command itself sends a site's weights, they need a test.
+
+    So does an earlier round, if the `latest` one has failed the test at all sites.
+    """
     found = [*_in_record(origin), *(_at_sites(source) if source else ())]
+    if source and source.folder.name == BEST_FOLDER and (source.folder.parent / RECORD_FILE).exists():
+        latest = read_origin(source.folder.parent).privacy
+    if origin.round and _alarm_in(latest) and not (origin.privacy and origin.privacy.leakage):
+        words = f"the latest round's leakage test says {_alarm_in(latest)}, and round {origin.round} was not tested"
+        found.append(Finding("untested", words))
     needs_test = origin.is_site_model or (origin.site_adapter and task_spec(origin.task).writes_text)
     if source and is_sent and needs_test and not any(each.risk == "leakage" for each in found):
         if origin.rank < source.origin.rank:
@@ -138,10 +149,13 @@ def _in_record(origin: Origin) -> Iterator[Finding]:
     if held := withdrawn_inside(origin):
         words = f"round {origin.round} holds data of {len(held)} of the withdrawn sites"
         yield Finding("withdrawn", f"{words}; see `raflora site remove --retrain`")
-    if origin.privacy and (found := origin.privacy.leakage) and found.verdict in (Verdict.LEAKS, Verdict.REVIEW):
-        yield Finding(
-            "leakage", f"leakage test: {found.verdict} in round {origin.round}; see `raflora audit --all-sites`"
-        )
+    if verdict := _alarm_in(origin.privacy):
+        yield Finding("leakage", f"leakage test: {verdict} in round {origin.round}; see `raflora audit --all-sites`")
+
+
+def _alarm_in(privacy: PrivacySection | None) -> Verdict | None:
+    found = privacy.leakage if privacy else None
+    return found.verdict if found and found.verdict in (Verdict.LEAKS, Verdict.REVIEW) else None
 
 
 def _at_sites(source: Source) -> Iterator[Finding]:

@@ -13,7 +13,7 @@ import numpy as np
 import structlog
 from cyclopts import Parameter
 
-from raflora.cli.results.origin import origin_of_published
+from raflora.cli.results.origin import BEST_FOLDER, origin_of_published
 from raflora.cli.setup.initial_adapter import read_initial_adapter
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError, DatabaseAway, NotLeader, TooBusy, Unavailable
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 _SWITCH_INTERVAL_SECONDS = 5e-4  # how long an aggregating thread holds the GIL while callers wait for responses
-_BEST_FOLDER = "best"  # subfolder of export_dir; the top level holds the latest adapter
 
 
 async def coordinator(
@@ -70,7 +69,7 @@ async def coordinator(
         await run_coordinator(
             settings,
             on_published=partial(_export, folder, asked=asked) if folder else None,
-            on_best=partial(_export, folder / _BEST_FOLDER, asked=asked) if folder else None,
+            on_best=partial(_export, folder / BEST_FOLDER, asked=asked) if folder else None,
             read_adapter=read_initial_adapter,
         )
     except (NotLeader, TooBusy, Unavailable) as error:

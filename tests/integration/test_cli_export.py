@@ -81,7 +81,7 @@ def test_best_requests_the_best_adapter(canned: Canned, tmp_path: Path) -> None:
     canned.status.best.CopyFrom(status_pb2.BestAdapter(round=3, metric="accuracy", value=0.5, source="federated"))
     with serving(canned) as address:
         assert export(tmp_path / "adapter", address, "--best") == 0
-    assert {r.best for r in canned.asked if isinstance(r, status_pb2.FetchAdapterRequest)} == {True}
+    assert {r.best for r in canned.asked if isinstance(r, status_pb2.FetchAdapterRequest) and r.digest} == {True}
     assert (
         "The best result so far is from this adapter: accuracy 50.0 %"
         in (tmp_path / "adapter" / "README.md").read_text()

@@ -73,7 +73,14 @@ async def test_an_adapter_trained_on_heterogeneous_gpus_loads_in_stock_peft(tmp_
         )
         rounds = (await observer.status.ListRounds(status_pb2.ListRoundsRequest())).rounds
         for rank in (RANK, 2):
-            command = ["export", str(tmp_path / f"rank-{rank}"), "--coordinator", address, "--rank", str(rank)]
+            command = [
+                "export",
+                str(tmp_path / f"rank-{rank}"),
+                "--coordinator",
+                address,
+                f"--rank={rank}",
+                "--round=0",
+            ]
             assert await asyncio.to_thread(main, command) == 0
     assert [sorted(c.client_id for c in summary.contributions) for summary in rounds] == [["ada", "bob"]] * 2
     assert {(e.client_id, e.lora_rank, e.central) for e in rounds[-1].evaluations} == {

@@ -29,6 +29,7 @@ from raflora.worker.config import SitePolicy, WorkerConfig
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
+LAST = "--round=0"
 OPERATOR = ("--identity", "fed/operator")
 JSON = ("--format", "json")
 WIDTH = 192
@@ -114,15 +115,17 @@ async def leakage_is_found(run):
     found = json.loads(await run("audit", "--all-sites", *OPERATOR, *JSON, code=1))
     assert (found["verdict"], found["num_train"], found["num_test"]) == ("leakage found", 105, 75)
     assert [site["is_tested"] for site in found["sites"]] == [True, True, True, False]
-    assert "kept back: leakage test: leakage found" in await run("export", "adapter", *OPERATOR, code=1)
-    assert "warning: leakage test: leakage found" in await run("export", "adapter", "--accept=leakage", *OPERATOR)
+    assert "leakage found" in await run("export", "adapter", *OPERATOR, code=1)
+    assert "kept back: leakage test: leakage found" in await run("export", "adapter", LAST, *OPERATOR, code=1)
+    assert "warning: leakage test: leakage found" in await run("export", "adapter", LAST, "--accept=leakage", *OPERATOR)
     card = Path("adapter/README.md").read_text()
     assert "| Leakage test | leakage found at 3 of 4 sites." in card
     assert (
         "| site 4 | updates of 2 of its rounds, 2.0 passes over its records, head statistics | none | not tested |"
         in card
     )
-    await run("export", "first", "--round", "1", *OPERATOR)
+    assert "round 1 was not tested" in await run("export", "first", "--round", "1", *OPERATOR, code=1)
+    await run("export", "first", "--round", "1", "--accept=untested", *OPERATOR)
     assert (read_origin(Path("first")).round, read_origin(Path("first")).privacy.leakage) == (1, None)
     own, exported = [
         json.loads(await run("audit", "a", *more, *JSON, code=1)) for more in ((), ("--adapter", "adapter"))
@@ -158,7 +161,7 @@ async def logs_are_verified(run):
 async def site_a_withdraws(run, config, sites, *, is_secure):
     assert "kept: its statistics in the closed-form head" in await run("site", "remove", "a", "--folder", "fed")
     assert "holds data of 1 of the withdrawn sites" in await run("export", "with-a", *OPERATOR, code=1)
-    await run("export", "with-a", "--accept=withdrawn", "--accept=leakage", *OPERATOR)
+    await run("export", "with-a", LAST, "--accept=withdrawn", "--accept=leakage", *OPERATOR)
     said = await run("site", "remove", "a", "--retrain", "--folder", "fed")
     assert "returned to the initial adapter" in said
     assert ("the head is trained" if is_secure else "the head is computed again") in said
@@ -170,7 +173,7 @@ async def site_a_withdraws(run, config, sites, *, is_secure):
         assert not working.done()
     await run("resume", *OPERATOR)
     await working
-    assert "warning: holds data" not in await run("export", "without-a", "--with-client-names", *OPERATOR)
+    assert "warning: holds data" not in await run("export", "without-a", LAST, "--with-client-names", *OPERATOR)
     a, b, *_ = read_origin(Path("without-a")).privacy.sites
     assert (a.has_withdrawn, a.updates, a.is_in_head, b.updates, b.is_in_head) == (True, 0, False, 2, not is_secure)
     assert "persons who opted out: 2, with 4 records; listed but not found: 0" in await run("verify", "b", *OPERATOR)

@@ -64,8 +64,8 @@ def product(folder: Path, rank: int) -> np.ndarray:
 
 @pytest.mark.parametrize("rank", [1, 2, 5, 8])
 def test_every_source_gives_the_same_product(rank: int, federation: Federation, tmp_path: Path) -> None:
-    assert export(tmp_path / "one", "--coordinator", federation.address, "--rank", rank) == 0
-    assert export(tmp_path / "two", "--from", federation.export_dir, "--rank", rank) == 0
+    assert export(tmp_path / "one", "--coordinator", federation.address, "--rank", rank, "--round=0") == 0
+    assert export(tmp_path / "two", "--from", federation.export_dir, "--rank", rank, "--round=0") == 0
     assert export(tmp_path / "three", "--from", tmp_path / "one", "--pad-to", 16) == 0
     expected = product(federation.export_dir, rank)
     for name in ("one", "two", "three"):
@@ -85,8 +85,15 @@ def test_the_best_adapter_is_one_of_a_round_that_was_evaluated(federation: Feder
     assert [group.updates for group in origin.groups] == [1, 1, 1], "later updates are not counted"
 
 
+@pytest.mark.parametrize(("flags", "expected"), [((), 1), (("--round=0",), 2)])
+def test_the_best_round_is_the_default(flags, expected, federation: Federation, tmp_path: Path) -> None:
+    assert export(tmp_path / "live", "--coordinator", federation.address, *flags) == 0
+    assert export(tmp_path / "stored", "--from", federation.export_dir, *flags) == 0
+    assert {read_origin(tmp_path / name).round for name in ("live", "stored")} == {expected}
+
+
 def test_the_model_card_covers_both_rounds(federation: Federation, tmp_path: Path) -> None:
-    assert export(tmp_path / "adapter", "--coordinator", federation.address) == 0
+    assert export(tmp_path / "adapter", "--coordinator", federation.address, "--round=0") == 0
     card = (tmp_path / "adapter" / "README.md").read_text()
     assert "| Round | 2 of 2 |" in card
     assert "## Training clients" in card

@@ -108,8 +108,8 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
         assert (await summary(run))["next_step"]["headline"] == "Do not use this adapter yet"
         await check_a_restart_keeps_the_download_and_other_files(second)
         found = await summary(run)
-        assert "round 1 is the best" in await run("export", "last", *OPERATOR)
-        await run("export", "--best", "best", *OPERATOR)
+        assert "round 1 is the best" in await run("export", "last", "--round=0", *OPERATOR)
+        await run("export", "best", *OPERATOR)
         assert [("exact\\_match | 0 % (0-6)" in text_of(f"{each}/README.md")) for each in ("best", "last")] == [
             True,
             False,

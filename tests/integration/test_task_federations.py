@@ -78,8 +78,8 @@ async def test_a_task_needs_no_written_settings(
         await asyncio.gather(*(work(settings_of(WorkerConfig, file)) for file in files))
         operator = ("--identity", "fed/operator")
         last = json.loads(await run(capsys, "rounds", *operator, "--format", "json"))["rounds"][-1]
-        code = printed_lines(await run(capsys, "export", "adapter", "--model", model, *operator))
-        await run(capsys, "export", "merged", "--merged", "--model", model, *operator)
+        code = printed_lines(await run(capsys, "export", "adapter", "--round=0", "--model", model, *operator))
+        await run(capsys, "export", "merged", "--merged", "--round=0", "--model", model, *operator)
     assert len(last["contributions"]) == len(sites)
     for name in ("adapter_model.safetensors", "adapter_config.json"):
         assert (tmp_path / "fed/adapter" / name).read_bytes() == (tmp_path / "adapter" / name).read_bytes()
@@ -130,8 +130,8 @@ async def test_dpo_follows_the_initial_adapter_as_its_reference_and_its_chat_tem
         await work(settings_of(WorkerConfig, file))
         operator = ("--identity", "fed/operator")
         rounds = json.loads(await run(capsys, "rounds", *operator, "--format", "json"))
-        code = printed_lines(await run(capsys, "export", "adapter", "--model", model, *operator))
-        await run(capsys, "export", "merged", "--merged", "--model", model, *operator)
+        code = printed_lines(await run(capsys, "export", "adapter", "--round=0", "--model", model, *operator))
+        await run(capsys, "export", "merged", "--merged", "--round=0", "--model", model, *operator)
     assert rounds["initial_round"]["federated_metrics"]["eval_loss"] == pytest.approx(math.log(2), abs=1e-4)
     assert rounds["rounds"][-1]["federated_metrics"]["eval_loss"] < math.log(2) - 1e-3
 
