@@ -389,4 +389,6 @@ def _train_longer(verdict: Verdict, export: str) -> Answer:
 def _exported_rounds(state: State) -> tuple[str, ...]:
     if state.result_round == state.adapter_round:
         return ()
-    return (f"This is round {state.result_round}. Without `--best`, you get the last round, {state.adapter_round}.",)
+    return (
+        f"This is round {state.result_round}. With `--round 0` instead, you get the last round, {state.adapter_round}.",
+    )

@@ -284,7 +284,9 @@ def test_a_leakage_test_after_the_end_changes_only_its_own_sentence() -> None:
     assert offer.endswith("requests it.")
     assert during.protection.details == (*same, pending, remedy, warm_start)
     assert remedy.startswith("That tests round 4; for an export of round 3, sites run `raflora audit")
-    assert summary(state).next_step.details == ("This is round 3. Without `--best`, you get the last round, 4.",)
+    assert summary(state).next_step.details == (
+        "This is round 3. With `--round 0` instead, you get the last round, 4.",
+    )
 
 
 @pytest.mark.parametrize(("start", "trend"), [(0.5, Trend.IMPROVING), (0.8, Trend.PLATEAU)])
