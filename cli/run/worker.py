@@ -14,7 +14,7 @@ from raflora.cli.run.terminal.screen import wants_screen, worker_screen
 from raflora.cli.support.errors import ExitCode
 from raflora.cli.support.multi_worker import files_of, run_together
 from raflora.cli.support.roles import settings_of
-from raflora.cli.support.site_settings import record_settings
+from raflora.cli.support.site_settings import moved_paths, record_settings
 from raflora.common.errors import ConfigError
 from raflora.common.settings import failpoints_plan
 from raflora.common.system.failpoints import arm_as_planned
@@ -59,6 +59,8 @@ def _settings_in(file: Path | None, overrides: tuple[str, ...]) -> WorkerConfig:
     This runs before the coordinator is contacted, so that a worker that cannot load does not use up a join token.
     """
     settings = settings_of(WorkerConfig, file, overrides=overrides)
+    if moved := moved_paths(settings, file):
+        settings = settings_of(WorkerConfig, file, overrides=(*moved, *overrides))
     script = settings.trainer.script
     checks = (check_script(script),) if script else (check_model(settings.model), *check_data(settings.data))
     for check in checks:

@@ -17,7 +17,7 @@ from pydantic import TypeAdapter
 from raflora.cli.support.roles import site_settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.settings import environment_keys, load_settings, read_toml
-from raflora.common.settings_paths import after_move, located_in_state, paths_from
+from raflora.common.settings_paths import after_move, is_present, located_in_state, paths_from
 from raflora.common.system.durable import write_durably
 from raflora.worker.agent.auth.identity import lock_state_dir
 from raflora.worker.agent.personalization.history import with_absolute_paths
@@ -83,7 +83,36 @@ def settings_for(state_dir: Path, overrides: Sequence[str] = ()) -> SiteSettings
     content = read_toml(file)
     unchanged = {key for key in record.overridden if _flattened(content).get(key) == record.in_file.get(key)}
     kept = {key: value for key, value in _flattened(used).items() if key in unchanged and value is not None}
-    return _from_file(file, paths_from(working_dir, content, moved) | kept, state_dir, overrides)
+    return _from_file(
+        file, paths_from(working_dir, content, moved) | _moved_in(content, record, used) | kept, state_dir, overrides
+    )
+
+
+def moved_paths(config: WorkerConfig, file: Path | None) -> list[str]:
+    """Return overrides for the file's absolute paths that have moved together with the state folder."""
+    if file is None or (record := _read_record(config.state_dir)) is None:
+        return []
+    found = _moved_in(read_toml(file), record, located_in_state(record.used, config.state_dir))
+    current = _flattened(config.model_dump(mode="json"))
+    return [
+        f"{key}={json.dumps(path, ensure_ascii=False)}"
+        for key, path in found.items()
+        if current[key] == record.in_file[key]
+    ]
+
+
+def _moved_in(content: Mapping[str, Any], record: _Record, used: Mapping[str, Any]) -> dict[str, str]:
+    """Return where the absolute paths are that lead nowhere any more, and that nobody has corrected in the file."""
+    now = _flattened(used)
+    return {
+        key: now[key]
+        for key, path in _flattened(content).items()
+        if isinstance(path, str)
+        and path.startswith("/")
+        and path == record.in_file.get(key)
+        and key not in record.overridden
+        if now.get(key, path) != path and not is_present(path)
+    }
 
 
 def _read_record(state_dir: Path) -> _Record | None:

@@ -24,6 +24,7 @@ from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
 from raflora.cli.run.worker import _settings_in
 from raflora.cli.support.roles import settings_of
+from raflora.cli.support.site_settings import settings_for
 from raflora.common.settings_paths import located_in_state
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.agent.personalization.on_demand import personalize_again
@@ -295,6 +296,19 @@ def test_an_audit_tests_the_global_adapter_and_the_model_of_the_site():
 def test_an_audit_tests_the_same_weights_once():
     shutil.copy("site/a/adapter/adapter_model.safetensors", "site/a/home")
     assert run("audit", "site/a", "--format=json")[0].count("SHA-256") == 1
+
+
+def test_a_moved_folder_finds_the_data_that_it_joined_with_by_a_full_path():
+    settings = Path("site/a.toml")
+    settings.write_text(settings.read_text().replace('"train.jsonl"', json.dumps(os.path.abspath("site/train.jsonl"))))
+    with chdir("site"):
+        _settings_in(Path("a.toml"), ())
+    for old, new in (("site", "moved"), ("moved", "again")):
+        Path(old).rename(new)
+        expected = os.path.abspath(f"{new}/train.jsonl")
+        assert settings_for(Path(new, "a")).config.data.train == expected
+        with chdir(new):
+            assert {_settings_in(Path("a.toml"), ()).data.train for _ in range(2)} == {expected}
 
 
 def test_a_copied_folder_uses_its_own_files(tmp_path):
