@@ -14,7 +14,13 @@ ROOT = Path("/")  # of the control groups' files
 _MAX_RESERVE_BYTES = 256 << 20  # for the libraries' code and the container's other processes
 _RESERVE_SHARE = 0.1  # of a small limit
 # The files of the limit and of the usage, and the prefix in memory.stat, for cgroup v2 and v1.
-_FILES = (("memory.max", "memory.current", ""), ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"))
+_FILES = (
+    ("memory.max", "memory.current", ""),
+    ("memory.high", "memory.current", ""),  # above it, a process is throttled
+    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+    ("memory.stat", "memory.usage_in_bytes", "total_"),  # the only place for the limit of a hidden parent
+)
+_LIMIT = re.compile(r"^(?:hierarchical_memory_limit )?(\d+)$", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -69,9 +75,10 @@ def _limits() -> list[_Limit]:
     with suppress(OSError, ValueError):
         for group in control_groups(ROOT, "memory"):
             for limit_file, usage_file, prefix in _FILES:
-                with suppress(OSError, ValueError):  # "max" stands for no limit, as does a huge number
-                    if 0 < (limit := int((group / limit_file).read_text())) < machine_memory_bytes():
-                        found.append(_Limit(limit, _used_bytes(group, usage_file, prefix)))
+                with suppress(OSError):  # "max" stands for no limit, as does a huge number
+                    limit = _LIMIT.search((group / limit_file).read_text())
+                    if limit and 0 < int(limit[1]) < machine_memory_bytes():
+                        found.append(_Limit(int(limit[1]), _used_bytes(group, usage_file, prefix)))
     return found
 
 

@@ -17,6 +17,10 @@ V1 = {
     "memory/memory.usage_in_bytes": 700 * MIB,
     "memory/memory.stat": f"active_file 7\ntotal_active_file {50 * MIB}\ntotal_inactive_file {150 * MIB}\n",
 }
+HIDDEN_PARENT = {
+    "memory/memory.limit_in_bytes": 1 << 62,
+    "memory/memory.stat": f"hierarchical_memory_limit {1000 * MIB}\n{V1['memory/memory.stat']}",
+}
 
 
 @pytest.fixture
@@ -37,6 +41,8 @@ def container(tmp_path, monkeypatch):
         ("0::/", V2),
         ("0::/pod/worker", {f"pod/{name}": text for name, text in V2.items()} | {"pod/worker/memory.max": "max"}),
         ("4:memory:/docker/1f\n0::/", V1),
+        ("0::/", V2 | {"memory.max": 2000 * MIB, "memory.high": 1000 * MIB}),
+        ("4:memory:/", V1 | HIDDEN_PARENT),
     ],
 )
 def test_the_limit_counts_and_the_file_cache_is_free(container, membership, files):
