@@ -6,6 +6,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+import torch
 from chat_families import ASK, ASK_AGAIN, FAMILIES, KINDS, RULE, TELL
 from origins import ORIGIN
 from published_models import save_export, save_published
@@ -133,3 +134,11 @@ def test_a_cut_prompt_and_a_cut_answer_are_marked(tmp_path, monkeypatch):
     assert main(["predict", "adapter", "new.csv", "--out", "out.jsonl", "--max-new-tokens", "2"]) == 0
     rows = map(json.loads, Path("out.jsonl").read_text().splitlines())
     assert [(row["input_truncated"], row["prediction_truncated"]) for row in rows] == [(False, True), (True, True)]
+
+
+def test_inference_avoids_the_attention_that_plans_for_each_shape(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    save_export(save_published(Path("base"), "llama"), Path("adapter"))
+    torch.backends.cuda.enable_cudnn_sdp(True)
+    raflora.load("adapter", max_new_tokens=1).predict("Who?")
+    assert not torch.backends.cuda.cudnn_sdp_enabled()

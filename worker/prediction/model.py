@@ -16,6 +16,7 @@ from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import ModelConfig
 from raflora.worker.peft_format import adapted_layers, chat_template_in, with_chat_template
 from raflora.worker.prompting import Prompting
+from raflora.worker.trainer.accelerator import avoid_attention_plans
 from raflora.worker.trainer.model.base_model import (
     device_of,
     digest_of_weights,
@@ -95,6 +96,7 @@ def load_for_inference(exported: ExportedModel, folder: Path, *, is_switchable: 
     With `is_switchable`, the adapter is never merged, so that it can be switched off.
     """
     device = device_of(exported.base)
+    avoid_attention_plans()
     config = with_gpu_dtype(exported.base, folder, device, is_private=False)
     dtype = "float32" if device.type == "cpu" and config.dtype == "auto" else config.dtype
     if task_spec(exported.task).target is Target.NUMBER and exported.base.dtype == "auto":
