@@ -42,6 +42,7 @@ from raflora.worker.readers.folders import (
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.parquet_rows import with_class_names
 from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of, named_errors, read_rows
+from raflora.worker.readers.record_size import within_limit
 from raflora.worker.readers.rows import ClassName, DataError, Row
 from raflora.worker.split_rule import SplitRule
 
@@ -252,7 +253,10 @@ class Source:
         is_training = self.role is Role.TRAINING
         if is_training and self.listing:
             _check_certain(self.listing, self.config)
-        rows = decoded_rows(self._stored_rows(asked, offline=offline), asked, self.config.json_columns)
+        may_hold_files = self.task not in TASKS or task_spec(self.task).reads_files
+        rows = self._stored_rows(asked, offline=offline)
+        rows = within_limit(rows, ignored=self.config.ignore_columns, may_hold_files=may_hold_files)
+        rows = decoded_rows(rows, asked, self.config.json_columns)
         if column := self.split_column():
             yield from filter(column.keeps, rows)
             if is_training:
