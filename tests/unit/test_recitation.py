@@ -28,9 +28,11 @@ from raflora.worker.recitation import Recitation, Recited, Standing
 from raflora.worker.trainer.data_loading import records_of
 from raflora.worker.trainer.measuring.identifier_search import Pace, personal_records
 from raflora.worker.trainer.measuring.leakage import measure_leakage
-from raflora.worker.trainer.measuring.recitation import measure_recitation
+from raflora.worker.trainer.measuring.recitation import measure_recitation, target_scores
 from raflora.worker.trainer.model.adapter import load_model
+from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.site_identifiers import SiteIdentifiers
+from raflora.worker.trainer.tasks.language import logit_tiles
 from raflora.worker.trainer_protocol import Detectors
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
@@ -325,3 +327,21 @@ def test_a_recited_identifier_is_the_worst_verdict_and_a_small_site_gets_advice_
     small, large = (" ".join(next_step(verdict, size) for verdict in Verdict) for size in (40, 4000))
     assert [("budget" in advice, "100" in advice) for advice in (small, large)] == [(False, False), (True, True)]
     assert "membership inference cannot be ruled out" in next_step(Verdict.REVIEW, 40)
+
+
+def test_the_scores_of_tiles_are_those_of_the_whole_logits(tmp_path, monkeypatch):
+    model = load_model(ModelConfig(path=str(tiny_llama(tmp_path / "model")), device="cpu"), LLAMA_ORDER)
+    ids = torch.tensor([[5, 6, 7, 8, 9, 10], [11, 12, 13, 14, 0, 0]])
+    labels = ids.masked_fill((ids == 0) | (torch.arange(6) < 2), -100)
+    head = model.base.get_output_embeddings()
+    monkeypatch.setattr(logit_tiles, "MAX_LOGITS_BYTES", 2 * 4 * len(head.weight))
+    heights = []
+    with evaluation_mode(model.live):
+        whole = model.live(input_ids=ids, attention_mask=ids != 0).logits
+        head.register_forward_hook(lambda _, __, logits: heights.append(logits[..., 0].numel()))
+        found = list(target_scores(model, {"input_ids": ids, "attention_mask": ids != 0, "labels": labels}))
+    assert max(heights) == 2
+    for own, logits, tokens, end in zip(found, whole, ids, (6, 4), strict=True):
+        wanted = torch.nn.functional.cross_entropy(logits[1 : end - 1], tokens[2:end], reduction="none")
+        torch.testing.assert_close(own.losses, wanted)
+        assert own.hits.tolist() == logits[1 : end - 1].argmax(-1).eq(tokens[2:end]).tolist()

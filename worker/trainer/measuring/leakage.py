@@ -13,7 +13,6 @@ from math import log
 from typing import Any
 
 import numpy as np
-from torch.nn import functional
 
 from raflora.common.reports.leakage import PASSAGE_TOKENS
 from raflora.common.tasks import Target, TaskSpec, task_spec
@@ -25,7 +24,7 @@ from raflora.worker.leakage_scores import Measured, Measurements
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.measuring.example_texts import ExampleReader
 from raflora.worker.trainer.measuring.identifier_search import FEW_PERSONS
-from raflora.worker.trainer.measuring.recitation import TEXT_BATCH, target_logits
+from raflora.worker.trainer.measuring.recitation import TEXT_BATCH, target_scores
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
 from raflora.worker.trainer.tasks.subsets import subset_of
@@ -130,9 +129,8 @@ def _passes(model: AdaptedModel, inputs: Mapping[str, Any], *, of_base: bool) ->
         if spec.target is not Target.TEXT:
             return [_Pass(loss) for loss in model.task.example_losses(model.live, inputs).flatten().tolist()]
         return [
-            _Pass(float(losses.mean()), tokens.tolist(), losses.tolist(), scores.argmax(-1).eq(tokens).tolist(), prompt)
-            for (scores, tokens), prompt in zip(target_logits(model, inputs), _prompts_in(inputs, spec), strict=True)
-            for losses in [functional.cross_entropy(scores, tokens, reduction="none")]
+            _Pass(float(own.losses.mean()), own.tokens.tolist(), own.losses.tolist(), own.hits.tolist(), prompt)
+            for own, prompt in zip(target_scores(model, inputs), _prompts_in(inputs, spec), strict=True)
         ]
 
 

@@ -9,9 +9,11 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import accumulate
 from typing import Any
 
 import torch
+from torch.nn import functional
 
 from raflora.common.tasks import Input, task_spec
 from raflora.worker.data.arrow_files import batched
@@ -27,10 +29,12 @@ from raflora.worker.trainer.measuring.identifier_search import Case, Cases, Pace
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
 from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX, LanguageCollator
+from raflora.worker.trainer.tasks.language.logit_tiles import summed_over_targets
 from raflora.worker.trainer.tasks.task import Preparation, longest_input, tokenizer_in
 
 TEXT_BATCH = 4  # the logits over a whole vocabulary are large
 _ANSWERS_PER_TEXT = 4  # a generated answer keeps the logits of only one token
+_OF_PADDED_TEXTS = frozenset({"input_ids", "attention_mask", "labels"})
 _MAX_QUESTIONS = 256
 _MAX_NEW_TOKENS = 128
 _SPARE_TOKENS = 16  # for another wording of the answer
@@ -39,6 +43,15 @@ _LAST_START = 0.9  # of the time limit; what has begun by then must still end
 
 class _TimeIsUpError(Exception):
     """The time limit has ended a generation."""
+
+
+@dataclass(frozen=True)
+class TargetScores:
+    """An example's trained tokens, with the loss of each and whether it is the most likely one."""
+
+    tokens: torch.Tensor
+    losses: torch.Tensor
+    hits: torch.Tensor
 
 
 @dataclass(frozen=True)
@@ -107,13 +120,30 @@ def measure_recitation(
     )
 
 
-def target_logits(model: AdaptedModel, inputs: Mapping[str, Any]) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Yield each example's logits for its trained tokens, [tokens, vocabulary], and those tokens."""
-    is_decoder = not task_spec(model.task.name).is_encoder_decoder
-    logits = model.live(**{name: value for name, value in inputs.items() if not is_decoder or name != "labels"}).logits
-    labels = inputs["labels"]
-    for own, wanted in zip(*((logits[:, :-1], labels[:, 1:]) if is_decoder else (logits, labels)), strict=True):
-        yield own[wanted >= 0].float(), wanted[wanted >= 0]
+def target_scores(model: AdaptedModel, inputs: Mapping[str, Any]) -> Iterator[TargetScores]:
+    """Return each example's results on its trained tokens. A language model's logits exist only a tile at a time."""
+    spec = task_spec(model.task.name)
+    labels = inputs["labels"] if spec.is_encoder_decoder else inputs["labels"][:, 1:]
+    is_target = labels >= 0
+    tokens = labels[is_target]
+    losses: list[torch.Tensor] = []
+    hits: list[torch.Tensor] = []
+
+    def score(logits: torch.Tensor, rows: slice) -> torch.Tensor:
+        losses.append(functional.cross_entropy(logits, tokens[rows], reduction="none"))
+        hits.append(logits.argmax(-1).eq(tokens[rows]))
+        return losses[-1].sum()
+
+    counts = is_target.sum(1).tolist()
+    if spec.is_language_model and inputs.keys() <= _OF_PADDED_TEXTS:  # padding on the right needs no mask
+        summed_over_targets(model.live, inputs["input_ids"], inputs["labels"], score)
+    else:
+        given = {name: value for name, value in inputs.items() if spec.is_encoder_decoder or name != "labels"}
+        logits = model.live(**given).logits[:, : labels.shape[1]]
+        for own, wanted, end in zip(logits, is_target, accumulate(counts), strict=True):
+            score(own[wanted].float(), slice(end - int(wanted.sum()), end))
+    parts = (each.split(counts) for each in (tokens, torch.cat(losses), torch.cat(hits)))
+    return (TargetScores(*own) for own in zip(*parts, strict=True))
 
 
 def _new_values_first(cases: Sequence[Case]) -> list[Case]:
@@ -149,9 +179,9 @@ def _continued(test: _Test, cases: Sequence[Case]) -> list[tuple[Case, Target]]:
         batch["input_features"] = torch.zeros_like(batch["input_features"])
     inputs = {name: value.to(model.device) for name, value in batch.items()}
     found = []
-    for case, (scores, tokens) in zip(cases, target_logits(model, inputs), strict=True):
+    for case, scores in zip(cases, target_scores(model, inputs), strict=True):
         predicted = _predicted_places(test.reader, case)
-        hits = dict(zip(predicted, scores.argmax(-1).eq(tokens), strict=False))
+        hits = dict(zip(predicted, scores.hits, strict=False))
         for target in case.targets:
             places = test.reader.places_of(case.text, target)
             # Any record could begin a text, so its first token serves as the prompt.
