@@ -24,7 +24,7 @@ from raflora.worker.agent.auth.identity import has_had_worker
 from raflora.worker.agent.identifier_results import failed_tests, has_passed, identifier_test_lines
 from raflora.worker.agent.personalization.data_digest import OPT_OUTS
 from raflora.worker.agent.personalization.history import read_history
-from raflora.worker.agent.personalization.site_model import SiteModel, changes_since, global_copy, site_model
+from raflora.worker.agent.personalization.site_model import SiteModel, global_copy, predates_opt_outs, site_model
 from raflora.worker.model_record import RECORD_FILE
 from raflora.worker.peft_format import WEIGHTS_FILE
 
@@ -174,9 +174,10 @@ def _at_sites(source: Source) -> Iterator[Finding]:
                 Finding("leakage", f"it is made from {_named(digest)}: {why}") for why in failed_tests(owner, digest)
             )
     settings = current_settings(owner)
-    if any(OPT_OUTS in changes_since(each, settings.data if settings else None) for each in models):
-        words = f"{OPT_OUTS} has changed since this site's model was made"
-        yield Finding("withdrawn", f"{words}; `raflora personalize {owner} --again` makes a new one")
+    same = [each for each in models if _digest_in(each.folder) == source.digest] or models
+    if same and predates_opt_outs(model := same[0], settings.data if settings else None):
+        remedy = f"; `raflora personalize {owner} --again` makes a new one" * model.is_own
+        yield Finding("withdrawn", f"{OPT_OUTS} has changed since {model.folder} was made{remedy}")
     if origin.is_site_model and source.epsilon is not None:
         copy = global_copy(owner)
         covered = f"; it covers the global adapter, {copy.folder}" if copy else ""

@@ -234,6 +234,10 @@ def test_a_model_from_before_an_opt_out_is_not_exported():
     for source in ("site/a", "site/a/home", "site/a/adapter"):
         assert "the list of opt-outs has changed" in run("export", "out", "--from", source, code=1)[1]
     run("export", "out", "--from", "site/a", "--accept=withdrawn")
+    shutil.rmtree("site/a/home")
+    assert "since site/a/adapter was made" in run("export", "copy", "--from", "site/a", code=1)[1].replace(
+        f"{Path.cwd()}/", ""
+    )
 
 
 def test_again_trains_on_the_data_of_settings_that_are_elsewhere():
