@@ -88,6 +88,10 @@ def test_a_json_file(content, tmp_path):
 def test_a_parquet_file_and_a_workbook(tmp_path):
     table = pd.DataFrame({"age": [1, 2, 3, 4], "Patient.ID": [17, 23, None, 41]}, index=[5, 6, 8, 9])
     table.to_parquet(tmp_path / "list.parquet")
+    with pytest.raises(DataError, match="row 3: the column of IDs is empty"):
+        removed_by(tmp_path / "list.parquet")
+    table = table.dropna()  # the IDs stay floats
+    table.to_parquet(tmp_path / "list.parquet")
     table.to_excel(tmp_path / "list.xlsx", startrow=2)
     table["Patient.ID"].to_excel(tmp_path / "bare.xlsx", header=False, index=False)
     for name in ("list.parquet", "list.xlsx", "bare.xlsx"):
@@ -145,10 +149,9 @@ def test_a_damaged_id_of_the_data_is_refused(entry, tmp_path):
         removed_by(written(tmp_path, f"17\n{entry}\n"), ids)
 
 
-def test_a_line_without_an_id_is_counted(tmp_path):
-    with capture_logs() as logs:
-        assert removed_by(written(tmp_path, "17\n#N/A\nNA\n\n")) == {17}
-    assert [(line["event"], line["lines"]) for line in logs] == [("opt-outs without an ID", 2)]
+def test_a_line_without_an_id_is_refused(tmp_path):
+    with pytest.raises(DataError, match="line 2: the column of IDs is empty in 2 of 3 lines"):
+        removed_by(written(tmp_path, "17\n#N/A\nNA\n\n"))
 
 
 @pytest.mark.parametrize("text", ["", "patient_id\n", "943 476 5919\n"])

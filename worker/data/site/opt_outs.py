@@ -123,11 +123,12 @@ def _read_list(config: DataConfig, files: Sequence[_File]) -> dict[str, str]:
         listed = listed_ids(lines, known)
     except DataError as error:
         raise DataError(f"data.opt_out: {error}") from None
-    if num_empty := sum(not cell for _, cell in listed):
-        if num_empty == len(listed):
-            raise DataError(f"data.opt_out: {config.opt_out}: the column of IDs is empty in all {num_empty} lines")
-        log.warning("opt-outs without an ID", lines=num_empty, of=len(listed), why="nobody is left out for them")
-    return {padded_id(cell): where for where, cell in listed if cell}
+    if empty := [where for where, cell in listed if not cell]:
+        raise DataError(
+            f"data.opt_out: {empty[0]}: the column of IDs is empty in {len(empty):,} of {len(listed):,} lines, so "
+            "these persons would be trained on; add their IDs, or delete the lines"
+        )
+    return {padded_id(cell): where for where, cell in listed}
 
 
 def _check_matches(config: DataConfig, num_listed: int, unknown: Sequence[str]) -> None:
