@@ -96,7 +96,7 @@ def _check_no_conflicts(workers: Mapping[Path, WorkerConfig]) -> None:
 
 
 def _with_shared_ledgers(workers: Mapping[Path, WorkerConfig]) -> Mapping[Path, WorkerConfig]:
-    """Give the workers that have the same data one ledger. One that has spent a budget of its own keeps it."""
+    """Give the workers that have the same data one ledger. Raises ConfigError if two have one already."""
     found = dict(workers)
     first: dict[str, Path] = {}
     for file, config in sorted(workers.items(), key=lambda item: not (item[1].state_dir / LEDGER).exists()):
@@ -109,8 +109,10 @@ def _with_shared_ledgers(workers: Mapping[Path, WorkerConfig]) -> Mapping[Path, 
             found[file] = config.model_copy(update={"privacy_ledger": shared})
             log.info("one privacy budget spans the federations with this data", settings=str(file), ledger=str(shared))
         elif not is_same_ledger(own.parent, shared.parent):
-            why = f'their epsilons add up; set privacy_ledger = "{shared}" to share one, or "own" to confirm this'
-            log.warning("two workers spend separate privacy budgets on the same data", settings=str(file), why=why)
+            raise ConfigError(
+                f"{file}: another worker spends a separate privacy budget on the same data, so their epsilons add up; "
+                f'set privacy_ledger = "{shared}" to share one, or "own" to confirm this'
+            )
     return found
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raflora.cli.support.multi_worker import _with_shared_ledgers
+from raflora.common.errors import ConfigError
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker import egress
 from raflora.worker.agent.guard.policy import PolicyRefused
@@ -62,6 +63,9 @@ def test_one_service_shares_the_ledger_of_the_same_data(tmp_path):
     spend(tmp_path / "b", BUDGET, TASK, 500, "before")
     shared = [config.privacy_ledger for config in _with_shared_ledgers(workers).values()]
     assert shared == [tmp_path / "b" / FILE, None, "own", None]
+    spend(tmp_path / "a", BUDGET, TASK, 500, "before")
+    with pytest.raises(ConfigError, match="their epsilons add up"):
+        _with_shared_ledgers(workers)
 
 
 def test_a_count_has_the_noise_that_the_ledger_says_and_is_drawn_once_per_data(tmp_path):
