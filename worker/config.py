@@ -151,8 +151,8 @@ class DataConfig(Section):
     out of both splits and of personalization, and a running worker applies a change before it trains again. Unset:
     nobody is left out."""
     opt_out_may_match_nobody: bool = False
-    """Accept a list of opt-outs of which no ID is in the data, such as a national register. Otherwise such a list stops
-    the worker, because it may hold another kind of ID."""
+    """Accept a list of opt-outs that is empty, or of which no ID is in the data, such as a national register. Otherwise
+    such a list stops the worker, because its export may have failed, or it may hold another kind of ID."""
     replace_identifiers: bool | None = None
     """Replace persons' names and numbers with invented ones before a model that writes text is trained. Set it to false
     to train them, as for a staff directory; every site can then read them. Unset: true, except at a site that joined
@@ -217,7 +217,7 @@ class DataConfig(Section):
     ignore_columns: tuple[str, ...] = ()
     """Columns that look like model input but are deliberately not read. Any other such column stops
     a join, and causes a warning when a worker starts. `messages.KEY` is a key of the messages, and `<TAG>` a text that
-    only looks like a placeholder."""
+    only looks like a placeholder. Also columns that only seem to mark records as withdrawn or not valid."""
     skip_empty: bool = False
     """Skip records whose input, label or response is empty or missing, and log their number. Otherwise such a record
     is an error."""
@@ -525,6 +525,9 @@ class WorkerConfig(Section):
     state_dir: Path = Path("worker-state")
     """Folder for the worker's persistent state: its identity, the egress log, the privacy ledger and the personalized
     adapter. Do not delete it."""
+    without_privacy_budget: bool = False
+    """Train without noise, although the federation proposes a privacy budget or this site has had one. Otherwise a
+    worker without `policy.privacy` stops there. Joining with `--epsilon 0` sets it."""
     home: Literal["auto", "meanwhile", "afterwards", "off"] = "auto"
     """Personalization: when to train this site's personalized adapter and compare it with a local-only baseline.
     `meanwhile`: start while the device is idle between rounds. `afterwards`: after the last round. `off`: never.

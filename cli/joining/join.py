@@ -40,8 +40,9 @@ from raflora.cli.planning.probe import probe
 from raflora.cli.planning.probe_federation import handshake_from_coordinator
 from raflora.cli.results.loading import is_namespaced_hub_id
 from raflora.cli.support.formatting import plain
+from raflora.cli.support.own_files import check_replaceable
 from raflora.cli.support.roles import settings_of
-from raflora.common.auth.join_token import JoinToken, parse_join_token
+from raflora.common.auth.join_token import TOKEN_PREFIX, JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError, ProxyFailed
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.settings import read_toml
@@ -90,6 +91,7 @@ _ANSWER_SECONDS = 60.0
 _PROXY_SECONDS = 30.0
 _TOKEN_FILE = "coordinator.join_token_file"  # noqa: S105
 _EPSILON = "policy.privacy.epsilon"
+_NO_BUDGET = "without_privacy_budget"
 _GAIN = "policy.may_send_gain"
 _SHORT_GAIN = "your gain (scores alone and together), readable even with secure aggregation"
 _MAX_LENGTH = "data.max_length"
@@ -105,7 +107,8 @@ _NEED_CONSENT |= {
     "data.personal_values",
     "data.identifier_classifiers",
 }
-_WEAKER = {"policy.privacy.shared_noise": "true", "policy.require_masked": "false"}  # these values need it too
+# These values need it too.
+_WEAKER = {"policy.privacy.shared_noise": "true", "policy.require_masked": "false", _NO_BUDGET: "true"}
 _CONVENTIONS = {
     "option_columns": "the options follow the question",
     "json_columns": "these cells are read as lists or objects",
@@ -165,6 +168,7 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
     if _exists(file):
         _check_same_federation(file, token)
     if given_file is None:
+        check_replaceable(token_file, TOKEN_PREFIX)
         write_durably(token_file, f"{token.text}\n".encode(), mode=0o600)
     earlier = _flattened(read_toml(file)) if _exists(file) else {}
     given = {"data.train": _toml_string(str(joining.data))}
@@ -172,6 +176,7 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
     given |= {"model.path": _toml_string(joining.model)} if joining.model else {}
     given |= {"rank": str(joining.rank)} if joining.rank else {}
     given |= {_EPSILON: str(joining.epsilon)} if joining.epsilon else {}
+    given |= {_NO_BUDGET: "true"} if joining.epsilon == 0 and _EPSILON not in earlier else {}
     given |= _parsed(set_)
     changed = {key: value for key, value in given.items() if not _is_same(key, value, earlier)}
     if earlier and not changed:
@@ -214,8 +219,7 @@ async def _confirmed(
     handshake = await _fetch_handshake(
         with_policy_file(_settings_of({"model.path": '"?"', **_without_budget(settings)}))
     )
-    has_declined = joining.epsilon == 0 or (inherited and _EPSILON not in settings)
-    if handshake.protection is Protection.PRIVATE and not has_declined and not draft.evaluator:
+    if handshake.protection is Protection.PRIVATE and not draft.without_privacy_budget and not draft.evaluator:
         settings = {_EPSILON: str(handshake.epsilon), "policy.privacy.metrics": '"noised"'} | settings
     proposed = with_policy_file(_settings_of({"model.path": '"?"', **settings}))
     if handshake.protection is Protection.PRIVATE and is_new_consent(proposed, earlier):
@@ -373,7 +377,7 @@ def _without_budget(settings: Settings) -> Settings:
 def _write(file: Path, settings: Settings, changed: Iterable[str]) -> None:
     """Validate the settings and write them. An existing file is kept as a copy, because it may have comments."""
     _settings_of(settings)
-    mode = 0o666
+    mode = 0o600
     if file.exists():
         mode = file.stat().st_mode & 0o777
         write_durably(backup := file.with_suffix(".toml.old"), file.read_bytes(), mode)
@@ -511,7 +515,10 @@ def _summary_lines(token: JoinToken, handshake: HandshakeResult, base: str, data
 def _examples(
     rows: Sequence[Row], found: DetectedColumns, labels: Sequence[str], task: str, config: DataConfig
 ) -> Iterator[str]:
-    """Yield a few records as input -> target, unless the reader selects the columns by name, and the unread columns."""
+    """Yield a few records as input -> target, unless the reader selects the columns by name, and the unread columns.
+
+    Only a terminal gets records, since any other output may end in a log.
+    """
     if found.given:
         second = found.columns.get("text_pair_column") or found.columns.get("context_column")
         inputs = [found.given, *([second] if second else [])]
@@ -521,7 +528,7 @@ def _examples(
             rows = mapped_table(Table(task, labels, rows, found.applied_to(config))).rows
             reader.look_at(rows)
         complete = (row for row in rows if {found.given, found.target or found.given} <= {*row.values})
-        for place, row in enumerate(islice(complete, _SHOWN)):
+        for place, row in enumerate(islice(complete, _SHOWN if sys.stdout.isatty() else 0)):
             texts = (plain(str(row.values.get(column) or "")) for column in inputs)
             shortened = (f"{text[:_SHOWN_CHARACTERS]}..." if text[_SHOWN_CHARACTERS:] else text for text in texts)
             example = f"            {' + '.join(shortened)}  ->  {plain(_target_of(row, found, reader))}"

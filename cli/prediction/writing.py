@@ -1,6 +1,6 @@
 """The file of predictions: each input record with the model's output, as CSV, TSV or JSON Lines.
 
-The file appears only when it is complete.
+The file appears only when it is complete, and only its owner can read it.
 """
 
 import csv
@@ -11,11 +11,12 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from raflora.common.errors import ConfigError
-from raflora.common.tasks import Target, task_spec
+from raflora.common.tasks import Input, Target, task_spec
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.tasks.predictions import Prediction
 
@@ -25,6 +26,7 @@ _FORMULA = re.compile(r"[\t\r\n]|\s*[=+\-@\uff1d\uff0b\uff0d\uff20]")  # a sprea
 _SIGNED_NUMBER = re.compile(r"-[0-9]+([.,][0-9]+)?")
 _ROW = "row"
 _DIGITS = 6
+_for_the_owner = partial(os.open, mode=0o600)
 
 
 @dataclass(frozen=True)
@@ -47,16 +49,25 @@ class OutputColumns:
         return ("prediction", *confidence, *(f"probability_{label}" for label in self.labels))
 
     @property
+    def marks(self) -> Mapping[str, str]:
+        """The columns that say what was cut off, each with its field of a prediction. NER reads long texts whole."""
+        spec = task_spec(self.task)
+        cuts_input = spec.is_language_model or (not spec.reads_files and spec.input is not Input.FEATURES)
+        marks = {"input_truncated": "is_input_truncated"} if cuts_input and spec.target is not Target.TAGS else {}
+        return marks | ({} if spec.has_head else {"prediction_truncated": "is_text_truncated"})
+
+    @property
     def names(self) -> Sequence[str]:
         """All columns."""
-        return column_names(self.copied, self.predicted)
+        return column_names(self.copied, (*self.predicted, *self.marks))
 
     def cells(self, number: int, row: Row, prediction: Prediction | None) -> list[Any]:
         """Return the values of one record. Those of the model are None if it was skipped."""
         values = row.values
         if self.bulky and not isinstance(cell := values.get(self.bulky), str):
             values = {**values, self.bulky: cell.get("path") if isinstance(cell, Mapping) else None}
-        return [number, *map(values.get, self.copied), *self._output(prediction)]
+        marks = (prediction and getattr(prediction, name) for name in self.marks.values())
+        return [number, *map(values.get, self.copied), *self._output(prediction), *marks]
 
     def _output(self, prediction: Prediction | None) -> Sequence[Any]:
         if prediction is None:
@@ -85,7 +96,7 @@ def column_names(inputs: Sequence[str], predicted: Sequence[str]) -> Sequence[st
     return (_ROW, *copied, *predicted)
 
 
-def check_output(out: Path, source: Path, *, may_be_page: bool = False) -> None:
+def check_output(out: Path, source: Path, *, may_be_page: bool = False, overwrite: bool = False) -> None:
     """Raise ConfigError unless the predictions can be written to `out`."""
     suffixes = [*_SEPARATORS, PAGE_SUFFIX] if may_be_page else list(_SEPARATORS)
     if out.suffix.lower() not in suffixes or out.is_dir():
@@ -94,6 +105,8 @@ def check_output(out: Path, source: Path, *, may_be_page: bool = False) -> None:
         raise ConfigError(f"--out {out}: {out.parent} is not a folder that can be written to")
     if out.exists() and source.exists() and out.samefile(source):
         raise ConfigError(f"--out {out}: is the input file; choose another name")
+    if out.exists() and not overwrite:
+        raise ConfigError(f"--out {out}: exists; choose another name, or pass --overwrite")
 
 
 @contextmanager
@@ -104,7 +117,7 @@ def writer_to(out: Path, names: Sequence[str]) -> Iterator[Callable[[Sequence[An
     # Without a byte-order mark, Excel reads UTF-8 as a legacy encoding.
     encoding = "utf-8-sig" if separator else "utf-8"
     try:
-        with part.open("w", encoding=encoding, errors="replace", newline="") as file:
+        with open(part, "w", encoding=encoding, errors="replace", newline="", opener=_for_the_owner) as file:
             if separator:
                 table = csv.writer(file, delimiter=separator, quoting=csv.QUOTE_NONNUMERIC)
                 table.writerow(map(spreadsheet_cell, names))

@@ -34,10 +34,18 @@ from raflora.cli.results.loading import (
     loading_lines,
     unknown_base,
 )
-from raflora.cli.results.origin import Origin, origin_of, read_origin
+from raflora.cli.results.origin import (
+    BEST_FOLDER,
+    Origin,
+    PrivacySection,
+    origin_of,
+    privacy_section,
+    read_origin,
+    record_from,
+)
 from raflora.cli.results.preprocessing import preprocessing_warnings, write_into_merged, write_template_with_defaults
-from raflora.cli.results.privacy_section import privacy_warnings
 from raflora.cli.results.report import ExportResult, Usage, as_json, lines_of
+from raflora.cli.results.sharing import Accept, audit_lines, check_may_leave, findings_on, read_source, recorded_risks
 from raflora.cli.results.vllm import (
     ACCEPTED_RANKS,
     Server,
@@ -69,8 +77,6 @@ from raflora.common.tasks import task_spec
 from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
-from raflora.worker.agent.auth.identity import has_had_worker
-from raflora.worker.agent.identifier_results import identifier_test_lines
 from raflora.worker.agent.personalization.site_model import site_model
 from raflora.worker.config import ModelConfig, WorkerConfig
 from raflora.worker.data.loading import read_first
@@ -120,8 +126,8 @@ class ExportOptions:
     """List the clients by name in the model card. By default they are only counted."""
     worker: Path | None = None
     """A site's worker.toml, for a language model's prompt format if the sites did not report it or differ in it."""
-    round: UInt32 = 0
-    """Export this round's adapter, one of the kept rounds that `raflora status` lists. 0 exports the latest."""
+    round: UInt32 | None = None
+    """Export one of the kept rounds that `raflora status` lists, or with 0 the latest. Default: the best round."""
     initial: bool = False
     """Export round 0: the initial adapter, with its computed head if the federation has one."""
     with_base: bool = False
@@ -138,7 +144,7 @@ class BaseModelOptions:
     revision: str | None = None
     """The Hub revision (commit) of the base model."""
     dtype: Dtype = "auto"
-    """The dtype of the merged weights. auto uses the dtype of the base model's files."""
+    """The dtype of the merged weights. auto is float32, since a narrower one rounds much of the adapter away."""
     offline: bool = False
     """Load the base model without using the network."""
 
@@ -150,8 +156,8 @@ class HubOptions:
 
     push_to: str | None = None
     """Upload to USER/REPOSITORY on the Hugging Face Hub, using your login."""
-    private: bool = False
-    """Make the Hub repository private if it is newly created."""
+    private: Annotated[bool | None, Parameter(negative="--public")] = None
+    """By default, only a private repository is created or uploaded to. --public allows a public one."""
 
 
 @dataclass(frozen=True)
@@ -161,6 +167,7 @@ class LoadedAdapter:
     adapter: Adapter
     scaling: float
     origin: Origin
+    latest: PrivacySection | None = None  # of the coordinator's latest round, if another was asked for
 
 
 async def export(
@@ -168,13 +175,14 @@ async def export(
     /,
     *,
     form: ExportOptions = ExportOptions(),
-    best: Annotated[bool, Parameter(help="Export the best adapter so far instead of the latest.")] = False,
+    best: Annotated[bool, Parameter(help="Fail if no round is the best, instead of exporting the latest.")] = False,
     from_: Annotated[
         Path | None,
         Parameter(name="--from", help="Read an export or a worker's state folder instead of a coordinator."),
     ] = None,
     base: BaseModelOptions = BaseModelOptions(),
     hub: HubOptions = HubOptions(),
+    accept: Accept = (),
     overwrite: Annotated[bool, Parameter(help="Allow a non-empty FOLDER. Unrelated files in it are kept.")] = False,
     format: Annotated[Format, Parameter(help="The output format.")] = "table",
     connection: Connection = Connection(),
@@ -188,23 +196,28 @@ async def export(
     folder = prepare_destination(folder, overwrite=overwrite)
     if from_ is not None:
         from_ = adapter_in(from_)
+        from_ = _best_in(from_) if form.round is None else from_
         published = _from_folder(from_, form.rank)
     else:
         published = await _from_coordinator(connection, form, best=best, beside=folder)
     _check_form(form, published.origin)
+    source = read_source(from_) if from_ else None
+    findings = findings_on(published.origin, source, is_sent=hub.push_to is not None, latest=published.latest)
+    check_may_leave(findings, accept)
+    published = replace(published, origin=replace(published.origin, accepted_risks=recorded_risks(findings)))
     if form.merged and base.model is None and from_ is not None:
         base = replace(base, model=named_base(from_, published.origin))
     elif base.model is None and base.revision is None and (near := from_ or connection.identity or identity_folder()):
         base = replace(base, model=local_base(near, published.origin) or None)
     if form.worker is not None and task_spec(published.origin.task).is_language_model:
         published = replace(published, origin=_with_prompt_format(published.origin, form.worker))
-    audits = _audit_lines(published.origin.task, from_, published.adapter.rank)  # the export may replace its source
+    audits = [*(each.warning for each in findings), *audit_lines(published.origin, source)]
     made = _with_warnings(_write_folder(folder, published, form, base, hub.push_to or folder.name), audits)
     if format == "table":
         print("\n".join(lines_of(made)))
     elif hub.push_to is not None:  # the JSON report comes only after the upload
         sys.stderr.writelines(f"{line}\n" for line in made.use.warnings)
-    pushed = None if hub.push_to is None else push(folder, made.files, hub.push_to, private=hub.private)
+    pushed = None if hub.push_to is None else push(folder, made.files, hub.push_to, private=hub.private is not False)
     if format == "json":
         print(json.dumps({**as_json(made), "uploaded_to": pushed}, indent=2, allow_nan=False))
     elif pushed is not None:
@@ -220,7 +233,7 @@ async def describe_export(folder: Path, connection: Connection, *, best: bool) -
     today = datetime.now(UTC).date()
     details = ExportDetails(origin.rank, origin.rank, header.scaling, "", place, "float32", software_version(), today)
     made = ExportResult(folder, (), origin, details, _usage(folder, origin, details, form, BaseModelOptions()))
-    made = _with_warnings(made, _audit_lines(origin.task))
+    made = _with_warnings(made, [*(each.warning for each in findings_on(origin)), *audit_lines(origin)])
     return {**as_json(made), "size_bytes": header.float32_bytes or header.size_bytes}
 
 
@@ -239,8 +252,8 @@ def _check_flags(
     if form.for_ == "vllm" and form.pad_to not in (0, *ACCEPTED_RANKS):
         ranks = ", ".join(str(rank) for rank in ACCEPTED_RANKS)
         raise ConfigError(f"--pad-to {form.pad_to}: vLLM supports the ranks {ranks}; omit --pad-to")
-    if hub.private and hub.push_to is None:
-        raise ConfigError("--private requires --push-to")
+    if hub.private is not None and hub.push_to is None:
+        raise ConfigError(f"{'--private' if hub.private else '--public'} requires --push-to")
     if form.merged and (find_spec("torch") is None or find_spec("peft") is None):
         raise Failed('--merged needs torch and peft; install them with: pip install "raflora[worker]"')
     if hub.push_to is not None:
@@ -250,7 +263,7 @@ def _check_flags(
 def _check_source(form: ExportOptions, *, best: bool, from_: Path | None) -> None:
     if best and from_ is not None:
         raise ConfigError("--best needs a coordinator, so it cannot be combined with --from")
-    if form.round and (best or from_ is not None):
+    if (form.round is not None and best) or (form.round and from_ is not None):
         raise ConfigError("--round cannot be combined with --best or --from")
     if form.initial and (form.round or best or from_ is not None):
         raise ConfigError("--initial cannot be combined with --round, --best or --from")
@@ -285,8 +298,10 @@ def _check_form(form: ExportOptions, origin: Origin) -> None:
 
 
 async def _from_coordinator(connection: Connection, form: ExportOptions, *, best: bool, beside: Path) -> LoadedAdapter:
+    if form.round is None and not (best or form.initial):
+        best = (await _fetch_status(connection)).best.round > 0  # as in the status, round 0 is no result
     download = await fetch_adapter(
-        connection, form.rank, beside=beside, best=best, round=form.round, initial=form.initial
+        connection, form.rank, beside=beside, best=best, round=form.round or 0, initial=form.initial
     )
     try:
         adapter = read_adapter(download)
@@ -296,22 +311,51 @@ async def _from_coordinator(connection: Connection, form: ExportOptions, *, best
         download.path.unlink(missing_ok=True)
     origin = await _fetch_origin(connection, download.header, form, best=best)
     adapter = with_temperature(adapter, len(origin.labels), origin.temperature)
-    return LoadedAdapter(in_target_units(adapter, origin.task, origin.labels), download.header.scaling, origin)
+    latest = None
+    if origin.round and (best or form.round):
+        header = await fetch_header(connection, status_pb2.FetchAdapterRequest())
+        latest = privacy_section(record_from(header.privacy))
+    return LoadedAdapter(in_target_units(adapter, origin.task, origin.labels), download.header.scaling, origin, latest)
+
+
+async def _fetch_status(connection: Connection) -> status_pb2.FederationStatus:
+    async with reach(connection) as channel:
+        stub = status_pb2_grpc.StatusServiceStub(channel)
+        return (await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=connection.timeout_seconds)).status
 
 
 async def _fetch_origin(
     connection: Connection, header: status_pb2.AdapterHeader, form: ExportOptions, *, best: bool
 ) -> Origin:
-    async with reach(connection) as channel:
-        stub = status_pb2_grpc.StatusServiceStub(channel)
-        answer = await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=connection.timeout_seconds)
-    if best and not answer.status.HasField("best"):
+    status = await _fetch_status(connection)
+    if best and not status.HasField("best"):
         raise Failed(
-            f"--best: coordinator {connection.address} (version {plain(answer.status.software_version)}) has no "
+            f"--best: coordinator {connection.address} (version {plain(status.software_version)}) has no "
             "best adapter and sent the latest one; omit --best"
         )
     rounds = await list_rounds(connection)
-    return origin_of(header, answer.status, rounds.rounds, with_client_names=form.with_client_names)
+    return origin_of(header, status, rounds.rounds, with_client_names=form.with_client_names)
+
+
+def _best_in(folder: Path) -> Path:
+    """Return the best round's folder if this is an `export_dir` in which an earlier round is the best."""
+    if not (folder / BEST_FOLDER / RECORD_FILE).exists():
+        return folder
+    latest = read_origin(folder)
+    best = read_origin(folder / BEST_FOLDER)
+    # After a retraining without a site, it may be left over from the discarded rounds.
+    is_current = (best.manifest_digest, _num_withdrawn(best)) == (latest.manifest_digest, _num_withdrawn(latest))
+    if not (is_current and 0 < best.round < latest.round):
+        return folder
+    print(
+        plain(f"using {folder / BEST_FOLDER}: round {best.round} is the best; --round 0 takes the latest"),
+        file=sys.stderr,
+    )
+    return folder / BEST_FOLDER
+
+
+def _num_withdrawn(origin: Origin) -> int:
+    return sum(site.has_withdrawn for site in origin.privacy.sites) if origin.privacy else 0
 
 
 def _from_folder(folder: Path, rank: int) -> LoadedAdapter:
@@ -326,20 +370,6 @@ def _from_folder(folder: Path, rank: int) -> LoadedAdapter:
         raise WrongRank(f"rank {rank}: the adapter in {folder} supports ranks 1 to {known}")
     adapter = _truncate(adapter, rank or known)
     return LoadedAdapter(adapter, scaling, replace(origin, rank=adapter.rank))
-
-
-def _audit_lines(task: str, source: Path | None = None, rank: int = 0) -> list[str]:
-    """Say what the site knows of an adapter in its state folder. That is only printed, and is in no exported file."""
-    if not task_spec(task).writes_text:
-        return []
-    parents = (source.absolute().parent, source.resolve().parent) if source else ()  # either may be a link
-    state_dir = next(filter(has_had_worker, parents), None)
-    if source is None or state_dir is None:
-        return ["note: only the sites know which identifiers it gives away; share it after their `raflora audit`"]
-    lines = identifier_test_lines(state_dir, digest_of_file(source / WEIGHTS_FILE))
-    if rank < read_origin(source).rank:
-        lines.append("warning: --rank changes the weights; test this export with `raflora audit --adapter`")
-    return lines
 
 
 def _with_warnings(made: ExportResult, lines: list[str]) -> ExportResult:
@@ -481,9 +511,10 @@ def _merge(peft: Path, into: Path, origin: Origin, base: BaseModelOptions) -> st
     silence_libraries()  # must run before the next import loads them
     from raflora.worker.trainer.model.merge import MergeRequest, merge  # noqa: PLC0415 - torch is slow and optional
 
+    dtype: Dtype = "float32" if base.dtype == "auto" else base.dtype
     request = MergeRequest(
         model=ModelConfig(
-            path=base.model or "", revision=base.revision, dtype=base.dtype, offline=base.offline, device="cpu"
+            path=base.model or "", revision=base.revision, dtype=dtype, offline=base.offline, device="cpu"
         ),
         adapter=peft,
         base_model_digest=origin.base_model_digest,
@@ -494,14 +525,14 @@ def _merge(peft: Path, into: Path, origin: Origin, base: BaseModelOptions) -> st
         answer_ends=tuple(origin.answer_ends.values()),
     )
     try:
-        dtype = merge(request, into)
+        written = merge(request, into)
     except AdapterMismatch as error:
         raise Failed(str(error)) from None
     for path in peft.iterdir():
         path.unlink()
     peft.rmdir()
     write_into_merged(into, origin)
-    return dtype
+    return written
 
 
 def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOptions, base: BaseModelOptions) -> Usage:
@@ -520,7 +551,6 @@ def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOpt
         unknown += (
             f"note: this is round {origin.round}, but round {origin.best.round} is the best; --best exports it",
         )
-    unknown += tuple(privacy_warnings(origin))
     if form.merged and details.dtype == "bfloat16":
         unknown += ("warning: bfloat16 rounds the merged weights, which can change answers; --dtype float32 does not",)
     if truncated := truncation_warning(origin, details):
@@ -528,7 +558,9 @@ def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOpt
     if form.for_ != "vllm":
         return Usage(load, warnings=unknown)
     if form.merged:
-        return Usage(load, tuple(serve_merged_lines(str(folder), origin)), (*unknown, *unknown_request(origin)))
+        return Usage(
+            load, tuple(serve_merged_lines(str(folder), origin, details.dtype)), (*unknown, *unknown_request(origin))
+        )
     server = Server(plain(here.base_model), details.written_rank, tuple(origin.answer_ends.values()), origin.asked)
     server = replace(server, variables=origin.template_variables)
     server = replace(server, has_chat_template=bool(origin.chat_template))
@@ -606,9 +638,11 @@ def prepare_destination(folder: Path, *, overwrite: bool) -> Path:
 def staged(folder: Path) -> Iterator[Path]:
     """Yield an empty staging folder next to `folder`. Its contents are moved there on success, otherwise deleted."""
     staging = folder.with_name(f".{folder.name}.{secrets.token_hex(4)}")
-    staging.mkdir()
+    staging.mkdir(mode=0o700)
     try:
         yield staging
+        for name in files_in(staging):
+            (staging / name).chmod(0o600)
         _put_in_place(staging, folder)
     finally:
         shutil.rmtree(staging, ignore_errors=True)

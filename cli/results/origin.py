@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from raflora.coordinator.global_adapter.publishing import PublishedAdapter
 
 _MAX_RECORD_BYTES = 256 << 20
+BEST_FOLDER = "best"  # subfolder of export_dir; the top level holds the latest adapter
 UPDATE_DIGITS = 16  # of each update's SHA-256
 
 
@@ -126,6 +127,7 @@ class Origin(ModelRecord):
     is_renamed: bool = False  # the federation trained these layers under the names of the text-only class
     answer_scores: tuple[AnswerResult, ...] = ()  # of this adapter
     knowledge: Knowledge | None = None  # likewise
+    accepted_risks: tuple[str, ...] = ()  # the kinds of findings despite which it was exported; see sharing.py
 
     @property
     def is_site_model(self) -> bool:

@@ -22,11 +22,14 @@ from raflora.cli.results.origin import read_origin
 from raflora.cli.support.roles import settings_of
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker import egress
+from raflora.worker.agent.guard.policy import PolicyRefused
+from raflora.worker.agent.privacy.spending import check_budget_is_kept
 from raflora.worker.agent.run import work
-from raflora.worker.config import WorkerConfig
+from raflora.worker.config import SitePolicy, WorkerConfig
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
+LAST = "--round=0"
 OPERATOR = ("--identity", "fed/operator")
 JSON = ("--format", "json")
 WIDTH = 192
@@ -112,14 +115,17 @@ async def leakage_is_found(run):
     found = json.loads(await run("audit", "--all-sites", *OPERATOR, *JSON, code=1))
     assert (found["verdict"], found["num_train"], found["num_test"]) == ("leakage found", 105, 75)
     assert [site["is_tested"] for site in found["sites"]] == [True, True, True, False]
-    assert "warning: leakage test: leakage found" in await run("export", "adapter", *OPERATOR)
+    assert "leakage found" in await run("export", "adapter", *OPERATOR, code=1)
+    assert "kept back: leakage test: leakage found" in await run("export", "adapter", LAST, *OPERATOR, code=1)
+    assert "warning: leakage test: leakage found" in await run("export", "adapter", LAST, "--accept=leakage", *OPERATOR)
     card = Path("adapter/README.md").read_text()
     assert "| Leakage test | leakage found at 3 of 4 sites." in card
     assert (
         "| site 4 | updates of 2 of its rounds, 2.0 passes over its records, head statistics | none | not tested |"
         in card
     )
-    await run("export", "first", "--round", "1", *OPERATOR)
+    assert "round 1 was not tested" in await run("export", "first", "--round", "1", *OPERATOR, code=1)
+    await run("export", "first", "--round", "1", "--accept=untested", *OPERATOR)
     assert (read_origin(Path("first")).round, read_origin(Path("first")).privacy.leakage) == (1, None)
     own, exported = [
         json.loads(await run("audit", "a", *more, *JSON, code=1)) for more in ((), ("--adapter", "adapter"))
@@ -127,6 +133,7 @@ async def leakage_is_found(run):
     aucs = [each["by_unit"]["person"]["loss"]["auc"]["value"] for each in (own, exported)]
     assert aucs[0] == pytest.approx(aucs[1], abs=0.02)
     assert aucs[0] > 0.6
+    assert "audit at this site" in await run("export", "copy", "--from", "adapter", code=1)
     exposed = json.loads(Path("a/exposed-records.json").read_text())
     assert len(exposed) == 20
     assert "a.jsonl" in exposed[0]["record"]
@@ -153,7 +160,8 @@ async def logs_are_verified(run):
 
 async def site_a_withdraws(run, config, sites, *, is_secure):
     assert "kept: its statistics in the closed-form head" in await run("site", "remove", "a", "--folder", "fed")
-    assert "holds data of 1 of the withdrawn sites" in await run("export", "with-a", *OPERATOR)
+    assert "holds data of 1 of the withdrawn sites" in await run("export", "with-a", *OPERATOR, code=1)
+    await run("export", "with-a", LAST, "--accept=withdrawn", "--accept=leakage", *OPERATOR)
     said = await run("site", "remove", "a", "--retrain", "--folder", "fed")
     assert "returned to the initial adapter" in said
     assert ("the head is trained" if is_secure else "the head is computed again") in said
@@ -165,7 +173,7 @@ async def site_a_withdraws(run, config, sites, *, is_secure):
         assert not working.done()
     await run("resume", *OPERATOR)
     await working
-    assert "warning: holds data" not in await run("export", "without-a", "--with-client-names", *OPERATOR)
+    assert "warning: holds data" not in await run("export", "without-a", LAST, "--with-client-names", *OPERATOR)
     a, b, *_ = read_origin(Path("without-a")).privacy.sites
     assert (a.has_withdrawn, a.updates, a.is_in_head, b.updates, b.is_in_head) == (True, 0, False, 2, not is_secure)
     assert "persons who opted out: 2, with 4 records; listed but not found: 0" in await run("verify", "b", *OPERATOR)
@@ -202,6 +210,10 @@ async def test_a_private_run_stays_within_its_bound_and_is_not_tested_at_the_ope
     record.write_text(json.dumps(json.loads(record.read_text()) | {"site_adapter": "home"}))
     notes = " ".join(json.loads(await run("audit", "a", "--adapter", "adapter", *JSON, code=1))["notes"])
     assert ("bounds every attack" in notes, "was trained without noise" in notes) == (False, True)
+    shutil.copytree("adapter", "a/own")
+    assert "does not cover its own model" in await run("export", "own", "--from", "a/own", code=1)
+    with pytest.raises(PolicyRefused, match="trained under one before"):
+        check_budget_is_kept(sites[0].model_copy(update={"policy": SitePolicy()}), proposed=0)
 
 
 @pytest.mark.nightly
@@ -210,7 +222,7 @@ async def test_an_opt_out_counts_from_the_next_round_and_a_finished_federation_c
     listed = Path("opt-outs.txt").absolute()
     listed.write_text("")
     async with serving(config):
-        a = await joined(run, "a", [f'data.opt_out="{listed}"'])
+        a = await joined(run, "a", [f'data.opt_out="{listed}"', "data.opt_out_may_match_nobody=true"])
         b = await joined(run, "b")
         working = asyncio.create_task(work(a))
         while not json.loads(await run("clients", *OPERATOR, *JSON))["clients"]:

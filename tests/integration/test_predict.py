@@ -44,7 +44,9 @@ def predicted(folder: Path, source: Path, capsys: Capture, *more: str) -> tuple[
     """Run the command, and return the rows that it wrote and its report."""
     capsys.readouterr()
     out = source.parent / "out.csv"
-    assert main(["predict", str(folder / "adapter"), str(source), "--out", str(out), "--format", "json", *more]) == 0
+    flags = ["--out", str(out), "--overwrite", "--format", "json", *more]
+    assert main(["predict", str(folder / "adapter"), str(source), *flags]) == 0
+    assert out.stat().st_mode & 0o077 == 0
     with out.open(encoding="utf-8-sig", newline="") as file:
         return list(csv.DictReader(file)), json.loads(capsys.readouterr().out)["report"]
 
@@ -77,6 +79,8 @@ def test_texts_are_truncated_as_in_training_and_scored_like_scikit_learn(
     rows, report = predicted(texts[0], written(tmp_path / "in.jsonl", records), capsys, "--batch-size", "2")
     wanted = stock_probabilities(*texts, inputs, 8)
     assert [row["text"] for row in rows] == inputs
+    lengths = map(len, AutoTokenizer.from_pretrained(texts[0] / "base")(inputs)["input_ids"])
+    assert [row["input_truncated"] for row in rows] == [str(length > 8) for length in lengths]
     assert np.allclose([[float(row[f"probability_{mood}"]) for mood in MOODS] for row in rows], wanted, atol=1e-5)
     assert [row["prediction"] for row in rows] == [MOODS[best] for best in wanted.argmax(1)]
     found = {name: each["value"] for name, each in report["metrics"].items()}
@@ -113,7 +117,7 @@ def test_a_wrong_label_column_or_base_model_is_an_error_that_changes_nothing(
     out = tmp_path / "out.csv"
     out.write_text("earlier")
     flags = [str(save_bert(tmp_path / flag, layers=2)) if flag == "other" else flag for flag in flags]
-    assert main(["predict", str(texts[0] / "adapter"), str(source), "--out", str(out), *flags]) == 2
+    assert main(["predict", str(texts[0] / "adapter"), str(source), "--out", str(out), "--overwrite", *flags]) == 2
     assert message in capsys.readouterr().err
     assert out.read_text() == "earlier"
 

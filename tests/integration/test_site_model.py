@@ -24,6 +24,7 @@ from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
 from raflora.cli.run.worker import _settings_in
 from raflora.cli.support.roles import settings_of
+from raflora.cli.support.site_settings import settings_for
 from raflora.common.settings_paths import located_in_state
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.agent.personalization.on_demand import personalize_again
@@ -185,8 +186,8 @@ def test_every_way_of_asking_gives_the_answers_of_training(has_server, monkeypat
 
 
 def test_the_system_message_reaches_neither_this_coordinator_nor_the_sites_of_a_warm_start():
-    said, _ = run("init", "next", "--from-adapter", "site/a")
-    assert "Every site will receive it" in said
+    assert "have passed no test" in run("init", "next", "--from-adapter", "site/a", code=1)[1]
+    run("init", "next", "--from-adapter", "site/a", "--accept=untested")
     assert settings_of(CoordinatorConfig, Path("next/federation.toml")).adapter.initial == Path("site/a/home").resolve()
     files = [*Path("site/fed").rglob("*"), *Path("next").rglob("*"), Path("site/a/home/chat_template.jinja")]
     assert not [path for path in files if path.is_file() and b"Be brief" in path.read_bytes()]
@@ -224,6 +225,19 @@ def test_changed_sources_are_named_and_the_model_stays_until_its_successor_is_co
     assert json.loads(new["raflora.json"])["asked"]["system_message"] == "Hi."
     assert json.loads(new["raflora.json"])["answer_ends"] == json.loads(model["raflora.json"])["answer_ends"]
     assert new["notes.txt"] == b"approved"
+
+
+def test_a_model_from_before_an_opt_out_is_not_exported():
+    Path("site/opt-outs.txt").write_text("7\n")
+    settings = Path("site/a.toml")
+    settings.write_text(settings.read_text().replace("[data]", '[data]\nopt_out = "opt-outs.txt"'))
+    for source in ("site/a", "site/a/home", "site/a/adapter"):
+        assert "the list of opt-outs has changed" in run("export", "out", "--from", source, code=1)[1]
+    run("export", "out", "--from", "site/a", "--accept=withdrawn")
+    shutil.rmtree("site/a/home")
+    assert "since site/a/adapter was made" in run("export", "copy", "--from", "site/a", code=1)[1].replace(
+        f"{Path.cwd()}/", ""
+    )
 
 
 def test_again_trains_on_the_data_of_settings_that_are_elsewhere():
@@ -286,6 +300,19 @@ def test_an_audit_tests_the_global_adapter_and_the_model_of_the_site():
 def test_an_audit_tests_the_same_weights_once():
     shutil.copy("site/a/adapter/adapter_model.safetensors", "site/a/home")
     assert run("audit", "site/a", "--format=json")[0].count("SHA-256") == 1
+
+
+def test_a_moved_folder_finds_the_data_that_it_joined_with_by_a_full_path():
+    settings = Path("site/a.toml")
+    settings.write_text(settings.read_text().replace('"train.jsonl"', json.dumps(os.path.abspath("site/train.jsonl"))))
+    with chdir("site"):
+        _settings_in(Path("a.toml"), ())
+    for old, new in (("site", "moved"), ("moved", "again")):
+        Path(old).rename(new)
+        expected = os.path.abspath(f"{new}/train.jsonl")
+        assert settings_for(Path(new, "a")).config.data.train == expected
+        with chdir(new):
+            assert {_settings_in(Path("a.toml"), ()).data.train for _ in range(2)} == {expected}
 
 
 def test_a_copied_folder_uses_its_own_files(tmp_path):

@@ -78,8 +78,8 @@ async def test_a_task_needs_no_written_settings(
         await asyncio.gather(*(work(settings_of(WorkerConfig, file)) for file in files))
         operator = ("--identity", "fed/operator")
         last = json.loads(await run(capsys, "rounds", *operator, "--format", "json"))["rounds"][-1]
-        code = printed_lines(await run(capsys, "export", "adapter", "--model", model, *operator))
-        await run(capsys, "export", "merged", "--merged", "--model", model, *operator)
+        code = printed_lines(await run(capsys, "export", "adapter", "--round=0", "--model", model, *operator))
+        await run(capsys, "export", "merged", "--merged", "--round=0", "--model", model, *operator)
     assert len(last["contributions"]) == len(sites)
     for name in ("adapter_model.safetensors", "adapter_config.json"):
         assert (tmp_path / "fed/adapter" / name).read_bytes() == (tmp_path / "adapter" / name).read_bytes()
@@ -94,7 +94,7 @@ async def test_a_task_needs_no_written_settings(
     options += ("--config", "a.toml") if spec.target is Target.CLASS or spec.is_language_model else ()
     options += ("--set", "data.text_column=note") if "note" in case.record(0, tmp_path) else ()
     for folder in ("adapter", "merged"):
-        report = json.loads(await run(capsys, "predict", folder, everything, *options))["report"]
+        report = json.loads(await run(capsys, "predict", folder, everything, "--overwrite", *options))["report"]
         for name in {"accuracy", "f1", "r2", "rmse", "rouge_l", "wer"} & last["federated_metrics"].keys():
             found = report["metrics"][name]["value"]
             expected = last["federated_metrics"][name]
@@ -130,8 +130,8 @@ async def test_dpo_follows_the_initial_adapter_as_its_reference_and_its_chat_tem
         await work(settings_of(WorkerConfig, file))
         operator = ("--identity", "fed/operator")
         rounds = json.loads(await run(capsys, "rounds", *operator, "--format", "json"))
-        code = printed_lines(await run(capsys, "export", "adapter", "--model", model, *operator))
-        await run(capsys, "export", "merged", "--merged", "--model", model, *operator)
+        code = printed_lines(await run(capsys, "export", "adapter", "--round=0", "--model", model, *operator))
+        await run(capsys, "export", "merged", "--merged", "--round=0", "--model", model, *operator)
     assert rounds["initial_round"]["federated_metrics"]["eval_loss"] == pytest.approx(math.log(2), abs=1e-4)
     assert rounds["rounds"][-1]["federated_metrics"]["eval_loss"] < math.log(2) - 1e-3
 

@@ -51,7 +51,7 @@ from raflora.worker.data.hold_out import (
 from raflora.worker.data.progress import with_progress
 from raflora.worker.data.references import References, references_of
 from raflora.worker.data.site.independence import check_independent
-from raflora.worker.data.site.opt_outs import without_opt_outs
+from raflora.worker.data.site.opt_outs import check_nobody_returns, without_opt_outs
 from raflora.worker.data.site.privacy_units import Units, split_independently, units_of
 from raflora.worker.data.site.replaced_data import warn_replaced_after_training
 from raflora.worker.data.site.shared_answers import warn_shared_answers
@@ -343,6 +343,8 @@ def load_split(
         warn_overlap(*split.rows, config, given, has_classes=nothing.has_classes or not reading.task)
     replaced = warn_replaced_after_training(split, history, sources[0])
     trained, tested, opt_outs = without_opt_outs(*split.rows, config, has_budget=has_budget)
+    if history.state_dir is not None:
+        check_nobody_returns(history.state_dir, [*chain(*split.rows)], [*trained, *tested], config)
     return split.only([*trained, *tested]), opt_outs, replaced
 
 
@@ -366,7 +368,7 @@ def _read(
     warn_unread_parts(source, found.notes)
     warn_trained_on(source, found.warnings)
     content_columns = _columns_with_content(config, column_names(rows))
-    table = replace(table, rows=drop_rejected(rows, content_columns))
+    table = replace(table, rows=drop_rejected(rows, content_columns, config.ignore_columns))
     if source == config.train or is_independent or config.opt_out:  # a public test set may have no IDs
         check_groups(table.rows, config, source)
     if is_independent and not history.rule.is_legacy:
