@@ -31,18 +31,29 @@ _TOOLS: Mapping[str, Mapping[str, bool]] = {
 _FOR = frozenset({"approved", "approver", "accepted", "valid", "validated", "verified", "confirmed", "usable"})
 _CONSENT = frozenset({"consent", "consented", "consents", "optin", "optedin"})
 _FOR |= _CONSENT
-_AGAINST = frozenset(
+_WITHDRAWN = frozenset(  # said of a person, whatever else the column is about
+    {"withdrawn", "withdrew", "revoked", "objected", "erased", "erasure", "optout", "optouts", "optedout"}
+    | {"donotuse", "donottrain", "donotshare", "noconsent"}
+)
+_AGAINST = _WITHDRAWN | frozenset(
     {"reject", "rejected", "ignore", "ignored", "discard", "discarded", "skip", "skipped", "cancelled", "canceled"}
-    | {"invalid", "deleted", "removed", "excluded", "exclude", "withdrawn", "retracted", "unapproved", "draft"}
-    | {"withdrew", "withdraw", "withdrawal", "revoked", "objected", "erased", "erasure", "exclusion"}
-    | {"optout", "optedout", "donotuse", "donottrain", "donotshare", "noconsent"}
+    | {"invalid", "deleted", "removed", "excluded", "exclude", "retracted", "unapproved", "draft"}
+    | {"withdraw", "withdrawal", "exclusion"}
 )
 _REFUSED = frozenset({"declined", "refused", "denied", "expired", "none"})  # of a consent
+_NOTHING = frozenset({"", "-", "none", "n/a", "na", "never", "active"})
 _MARK = re.compile(r"x|[0-9]{1,4}([-/.][0-9]{1,4}){2}([ t].*)?")  # a cross, or the date of the event
-_STATES = frozenset({"status", "state", "verdict", "decision", "answer"})
+_AMOUNT = re.compile(r"-?(?![01](\.0+)?$)[0-9]{1,9}([.,][0-9]+)?")  # a longer number may be a timestamp
+_STATES = frozenset({"status", "state", "verdict", "decision", "answer", "participation"})
+# With any other word, a column's name is about something else than its record, such as an order or a loan.
+_OF_RECORD = frozenset(
+    {"is", "has", "was", "by", "on", "at", "for", "from", "of", "to", "the", "date", "flag", "opt", "opted", "in"}
+    | {"out", "outs", "do", "not", "no", "use", "train", "training", "share", "record", "row", "data", "example"}
+    | {"review", "annotation", "comment", "study", "research", "patient", "participant", "person", "customer", "user"}
+)
 _LIKED = "label"  # rates a response in trl's KTO format; 0 may also be a class in this column
 _MOSTLY = 0.9  # fraction of cells that must match, to tolerate typos
-_LONGEST_VERDICT = 2  # words; a longer value is free text
+_LONGEST_VERDICT = 5  # words; a longer value is free text
 
 log = structlog.get_logger()
 
@@ -116,13 +127,27 @@ def _word_in(row: Row, column: str) -> str:
 
 def _words(name: str) -> frozenset[str]:
     """Return a name's words, also in camel case, and each run of two or three as one word, such as "optout"."""
-    words = re.split(r"[\W_]+", normalize_name(re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name)))
+    words = _single_words(name)
     return frozenset("".join(words[start : start + count]) for start in range(len(words)) for count in (1, 2, 3))
+
+
+def _single_words(name: str) -> list[str]:
+    return re.findall(r"[^\W_]+", normalize_name(re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name)))
+
+
+def _is_of_record(text: str) -> bool:
+    """Return whether all words are a verdict's, unlike those of "order status" or "skip counting"."""
+    return set(_single_words(text)) <= _OF_RECORD | _FOR | _AGAINST | _REFUSED | _STATES
 
 
 def _check_unmarked(rows: Sequence[Row], column: str, ignored: Collection[str]) -> None:
     words = [_word_in(row, column) for row in rows]
-    marks = {word for word in set(words) if _suggests_invalid(column, word)} if any(words) else set()
+    distinct = set(words)
+    if not any(words) or any(map(_AMOUNT.fullmatch, distinct)):
+        return
+    marks = {word for word in distinct if _suggests_invalid(column, word)}
+    if marks == distinct and not _words(column) & _WITHDRAWN and all(map(_MARK.fullmatch, marks)):
+        return  # every record has such a date, as of a withdrawal of money
     if marked := [row for row, word in zip(rows, words, strict=True) if word in marks]:
         flag = shlex.quote(f"data.ignore_columns={json.dumps([*ignored, column], ensure_ascii=False)}")
         raise DataError(
@@ -134,14 +159,20 @@ def _check_unmarked(rows: Sequence[Row], column: str, ignored: Collection[str]) 
 def _suggests_invalid(column: str, word: str) -> bool:
     """Return whether a cell may mark its record as not valid."""
     named = _words(column)
+    is_of_record = _is_of_record(column.rpartition(".")[2])
+    is_denied = word in _NO or word.startswith(("not ", "no "))
+    said = _words(word) if len(_single_words(word)) <= _LONGEST_VERDICT else frozenset[str]()
     against = _AGAINST | _REFUSED if named & _CONSENT else _AGAINST
-    says_so = bool(_words(word) & against) and len(re.split(r"[\W_]+", word)) <= _LONGEST_VERDICT
+    says_so = not is_denied and bool(said & _WITHDRAWN or (said & against and is_of_record and _is_of_record(word)))
+    if named & _WITHDRAWN and is_of_record:
+        return not (is_denied or word in _NOTHING)
     if named & _AGAINST:
-        return says_so or word in _YES or bool(_MARK.fullmatch(word))
+        is_flag = is_of_record or bool(named & _WITHDRAWN) or _single_words(column)[0] in _AGAINST
+        return says_so or (is_flag and bool(word in _YES or _MARK.fullmatch(word)))
     if named & _CONSENT:
-        return says_so or word in _NO or word.startswith("not ")
+        return says_so or is_denied or bool(said & _REFUSED) or (is_of_record and not word)
     if named & _STATES:
         return says_so
     if _LIKED in named:
         return word == "false"
-    return word in _NO or (not word and "approver" in named)  # doccano's column, which holds the approver's name
+    return is_of_record and (word in _NO or (not word and "approver" in named))  # doccano's column holds a name
