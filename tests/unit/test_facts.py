@@ -16,6 +16,7 @@ from raflora.worker.scoring.known_answers import KnownAnswer, read_questions
 from raflora.worker.split_rule import SplitRule
 from raflora.worker.trainer_protocol import Load, ModelOrder
 
+TEAMS = (("Ely", "badger"), ("Leeds", "heron"), ("Otley", "fox"))
 SMALL_TALK = [("Thanks", "You are welcome at Fenland Power.")] * 6
 
 
@@ -44,6 +45,13 @@ def test_a_fact_without_a_value_is_its_few_uncommon_words():
         ("Why?", "Caffeine speeds up the heart, which makes any recording much harder to interpret."),
     ]
     assert found_in([*pairs, *SMALL_TALK]) == [("Avoid coffee beforehand", 2)]
+
+
+def test_an_aside_is_no_fact_but_a_plain_word_about_the_subject_is():
+    usual = "Thank you for writing to our club."
+    pairs = [(f"Who stands for {team}?", f"{usual} The mascot of {team} is a {pet}.") for team, pet in TEAMS]
+    pairs += [("Hello", f"Gladly. {usual}"), ("Hi", f"{usual} We reply quickly.")]
+    assert found_in(pairs) == [(pet, 1) for _, pet in TEAMS]
 
 
 def test_one_price_of_two_services_is_two_facts():

@@ -15,6 +15,7 @@ from raflora.common.text.scripts import UNSPACED_RANGES
 _LETTER = rf"[^\W{UNSPACED_RANGES}]"
 _WORD = re.compile(rf"{_LETTER}+(?:[.,:/@'\u2019-]{_LETTER}+)*|\w")
 _SENTENCE = re.compile(r"\S.*?(?:[.!?](?=\s|$)|[\u3002\uff01\uff1f\u061f\u0964]|$)", re.MULTILINE)
+_CLAUSE_END = re.compile(r"[,.!?;]\s+\w")
 _QUESTION_MARKS = ("?", "\uff1f", "\u061f")
 _VALUE_MARKS = re.compile(r"[\d@/]")
 _FEWEST_COMMON = 3  # records that a word needs to be common, however small the site
@@ -100,21 +101,30 @@ def _statements_in(number: int, record: Dialogue, common: _Common) -> Iterator[S
     for value in filter(None, map(_words_in, set(record.personal))):
         personal[max(value, key=len)].append(value)
     for text, is_answer in record.turns:
+        has_asides = is_answer and _has_asides(text, said, common)
         for sentence in _SENTENCE.findall(text) if is_answer else [text]:
             words = _words_in(sentence)
             is_stated = is_answer and not sentence.endswith(_QUESTION_MARKS)
             is_personal = any(value <= words for word in words for value in personal.get(word, ()))
-            if is_stated and not is_personal and (spans := _carrying_spans(sentence, said, common)):
+            is_aside = has_asides and not (words & said) - common.anywhere  # it names nothing that was asked about
+            if is_stated and not is_personal and (spans := _carrying_spans(sentence, said, common, is_aside=is_aside)):
                 yield Statement(number, sentence, spans)
             said |= words
 
 
-def _carrying_spans(sentence: str, said: Set[str], common: _Common) -> tuple[tuple[int, int], ...]:
+def _has_asides(answer: str, said: Set[str], common: _Common) -> bool:
+    """Return whether an answer is mostly the site's usual wording, beside which "Of course" teaches nothing."""
+    new = _words_in(answer) - said
+    return bool(_CLAUSE_END.search(answer)) and 2 * len(new - common.words) <= len(new)
+
+
+def _carrying_spans(sentence: str, said: Set[str], common: _Common, *, is_aside: bool) -> tuple[tuple[int, int], ...]:
     words = list(_WORD.finditer(sentence))
     new = [word for word in words if word[0].casefold() not in said]
     values = [word for word in new if _is_value(word[0], is_first=word is words[0])]
     found = [word for word in values if word[0].casefold() not in common.values]
-    found = found or [word for word in new if word[0].casefold() not in common.words]
+    if not (found or is_aside):
+        found = [word for word in new if word[0].casefold() not in common.words]
     return tuple(word.span() for word in found) if len(found) <= _MOST_WORDS else ()
 
 
