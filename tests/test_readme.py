@@ -11,7 +11,8 @@ import pytest
 
 from benchmarks.facts import shares_in
 from benchmarks.headline_picture import DEFAULT, MODELS, percentages
-from benchmarks.site_model_tables import ALONE, BASE, OWN, mean, settings_in
+from benchmarks.site_model_tables import ALONE, BASE, CHAT_MODEL, OWN, mean, settings_in
+from benchmarks.testbed import MODEL as PYTHIA
 from raflora.cli.main import main
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -88,9 +89,22 @@ def fact_cell(facts, arm, whose):
     return spread([100 * shares_in(row)[whose] for row in rows])
 
 
-def fact_rows():
-    arms = "alone 1e-3 12", "default", "pooled 1e-3 12"
-    return [[fact_cell(facts, arm, whose) for arm in arms] for facts in (36, 180) for whose in (0, 1)]
+def learned_rows():
+    def cells(rows):
+        shown = [100 * row["shown"][-1][1] / row["shown"][-1][2] for row in rows if "shown" in row]
+        written = [100 * row["global"]["as_written"] for row in rows if "as_written" in row["global"]]
+        right = [100 * fmean(row["global"]["right"].values()) for row in rows]
+        return [spread(each) if each else "-" for each in (shown, written, right)]
+
+    keys = [(240, "default secure"), (120, "default secure"), (120, "pooled 1e-3 60"), (45, "default secure")]
+    return [cells([row for row in rows_in("facts.jsonl") if (row["facts"], row["arm"]) == key]) for key in keys]
+
+
+def request_rows():
+    arms = settings_in(rows_in("site-models.jsonl"))[PYTHIA, "multidogo", 4500].arms
+    alone, joined = (list(arms[arm]["sites"].values()) for arm in ("alone-muon 1e-3", "default secure"))
+    figures = (joined, "right"), (alone, "right"), (joined, "others_right"), (alone, "others_right")
+    return [[f"{100 * site[figure]:.0f}" for site in sites] for sites, figure in figures]
 
 
 def continued_rows():
@@ -101,7 +115,8 @@ def continued_rows():
 
 def site_runs():
     """Return the runs of SmolLM2 and of Pythia."""
-    return list(reversed(settings_in(rows_in("site-models.jsonl")).values()))
+    runs = settings_in(rows_in("site-models.jsonl"))
+    return [runs[CHAT_MODEL, "multidogo", 800], runs[PYTHIA, "multidogo", 2000]]
 
 
 def site_cells(sites):
@@ -174,7 +189,8 @@ def small_budget_rows():
     ("page", "heading", "expected"),
     [
         (RESULTS, "Model", clinic_rows),
-        (RESULTS, "Facts", fact_rows),
+        (RESULTS, "Data", learned_rows),
+        (RESULTS, "A site's records", request_rows),
         (BENCHMARKS, "Run", continued_rows),
         (RESULTS, "Model and training", gain_rows),
         (RESULTS, "Protection", private_language_rows),
