@@ -344,7 +344,7 @@ def _best_in(folder: Path) -> Path:
     latest = read_origin(folder)
     best = read_origin(folder / BEST_FOLDER)
     # After a retraining without a site, it may be left over from the discarded rounds.
-    is_current = (best.manifest_digest, _num_withdrawn(best)) == (latest.manifest_digest, _num_withdrawn(latest))
+    is_current = (best.manifest_digest, best.num_withdrawn) == (latest.manifest_digest, latest.num_withdrawn)
     if not (is_current and 0 < best.round < latest.round):
         return folder
     print(
@@ -352,10 +352,6 @@ def _best_in(folder: Path) -> Path:
         file=sys.stderr,
     )
     return folder / BEST_FOLDER
-
-
-def _num_withdrawn(origin: Origin) -> int:
-    return sum(site.has_withdrawn for site in origin.privacy.sites) if origin.privacy else 0
 
 
 def _from_folder(folder: Path, rank: int) -> LoadedAdapter:

@@ -135,6 +135,11 @@ class Origin(ModelRecord):
         return self.site_adapter in ("home", "alone")
 
     @property
+    def num_withdrawn(self) -> int:
+        """How many sites had withdrawn when the record was written."""
+        return sum(site.has_withdrawn for site in self.privacy.sites) if self.privacy else 0
+
+    @property
     def is_evaluated(self) -> bool:
         """Whether the record shows that any of the federation's adapters was scored."""
         has_metrics = self.measured and (self.measured.federated or self.measured.central)

@@ -85,7 +85,8 @@ def read_source(folder: Path) -> Source:
     origin = read_origin(folder)
     digest = _digest_in(folder)
     parents = (folder.absolute().parent, folder.resolve().parent)  # either may be a link
-    places = filter(_is_readable, dict.fromkeys((*parents, Path.cwd())))
+    beside_latest = (latest.parent,) if (latest := _latest_of(folder)) else ()
+    places = filter(_is_readable, dict.fromkeys((*parents, *beside_latest, Path.cwd())))
     near = (each for place in places for each in (place, *sorted(place.iterdir())))
     state_dirs = tuple(dict.fromkeys(each for each in near if _is_readable(each) and has_had_worker(each)))
     owner = next((each for each in parents if each in state_dirs), None)
@@ -99,11 +100,13 @@ def findings_on(
 ) -> list[Finding]:
     """Return the reasons to keep weights back. If the command itself sends a site's weights, they need a test.
 
-    So does an earlier round, if the `latest` one has failed the test at all sites.
+    So does an earlier round, if the `latest` one has failed a test.
     """
     found = [*_in_record(origin), *(_at_sites(source) if source else ())]
-    if source and source.folder.name == BEST_FOLDER and (source.folder.parent / RECORD_FILE).exists():
-        latest = read_origin(source.folder.parent).privacy
+    if source and (folder := _latest_of(source.folder)):
+        later = read_source(folder)
+        latest = later.origin.privacy
+        found += _from_latest(source, later)
     if origin.round and _alarm_in(latest) and not (origin.privacy and origin.privacy.leakage):
         words = f"the latest round's leakage test says {_alarm_in(latest)}, and round {origin.round} was not tested"
         found.append(Finding("untested", words))
@@ -182,6 +185,22 @@ def _at_sites(source: Source) -> Iterator[Finding]:
         copy = global_copy(owner)
         covered = f"; it covers the global adapter, {copy.folder}" if copy else ""
         yield Finding("no-budget", f"this site's privacy budget does not cover its own model{covered}")
+
+
+def _latest_of(folder: Path) -> Path | None:
+    """Return the `export_dir` of which this folder is the best round."""
+    folder = folder.resolve()
+    return folder.parent if folder.name == BEST_FOLDER and (folder.parent / RECORD_FILE).exists() else None
+
+
+def _from_latest(best: Source, latest: Source) -> Iterator[Finding]:
+    if latest.origin.num_withdrawn > best.origin.num_withdrawn:
+        yield Finding("withdrawn", f"a site has withdrawn since {best.folder} was written")
+    for state_dir in best.state_dirs if best.digest != latest.digest else ():
+        if not has_passed(state_dir, best.digest):
+            command = f"raflora audit {state_dir} --adapter {best.folder}"
+            for why in failed_tests(state_dir, latest.digest):
+                yield Finding("untested", f"the latest round has failed ({why}); test this one with `{command}`")
 
 
 def _models_in(state_dir: Path) -> list[SiteModel]:

@@ -2,8 +2,9 @@
 
 import asyncio
 import json
+import shutil
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -12,7 +13,11 @@ from coordinators import CoordinatorProcess, clients_of, observing, settings_of
 
 from raflora.cli.main import main
 from raflora.cli.results.origin import read_origin
-from raflora.worker.peft_format import read_peft_folder
+from raflora.common.reports.leakage import Verdict
+from raflora.common.system.digests import digest_of_file
+from raflora.worker.agent.identifier_results import record_verdict
+from raflora.worker.model_record import write_origin
+from raflora.worker.peft_format import WEIGHTS_FILE, read_peft_folder
 
 pytestmark = pytest.mark.search
 
@@ -131,3 +136,26 @@ def test_a_rank_beyond_the_global_one_is_refused(federation: Federation, tmp_pat
     assert export(tmp_path / "adapter", "--from", federation.export_dir, "--rank", 9) == 3
     assert export(tmp_path / "adapter", "--coordinator", federation.address, "--rank", 9) == 3
     assert not (tmp_path / "adapter").exists()
+
+
+@pytest.mark.parametrize("source", ["export", "export/best"])
+def test_the_latest_rounds_failed_audit_keeps_the_best_round_back(source, federation, tmp_path, capsys) -> None:
+    latest = shutil.copytree(federation.export_dir, tmp_path / "export")
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a/lock").touch()
+    record_verdict(tmp_path / "a", digest_of_file(latest / WEIGHTS_FILE), Verdict.LEAKS)
+    assert export(tmp_path / "out", "--from", tmp_path / source) == 1
+    assert "--accept untested" in capsys.readouterr().err
+    record_verdict(tmp_path / "a", digest_of_file(latest / "best" / WEIGHTS_FILE), Verdict.PASSED)
+    assert export(tmp_path / "out", "--from", tmp_path / source) == 0
+
+
+def test_a_best_round_from_before_a_withdrawal_is_kept_back(federation, tmp_path, capsys) -> None:
+    latest = shutil.copytree(federation.export_dir, tmp_path / "export")
+    origin = read_origin(latest)
+    first, *others = origin.privacy.sites
+    sites = (replace(first, has_withdrawn=True, updates=0), *others)  # as after a retraining without it
+    write_origin(latest, replace(origin, privacy=replace(origin.privacy, sites=sites)))
+    assert export(tmp_path / "out", "--from", latest / "best") == 1
+    assert "--accept withdrawn" in capsys.readouterr().err
+    assert export(tmp_path / "out", "--from", latest) == 0
