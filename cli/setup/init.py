@@ -366,8 +366,12 @@ def _warm_settings(
     fewest, notes = _earlier_protection(folder.origin)
     if folder.origin and not subject.model and "/" not in folder.origin.base_model:
         subject = replace(subject, model=local_base(path, folder.origin))
-    if folder.origin and updates.epsilon is None and "no-budget" not in accepted:
-        updates = _with_budget_of(read_source(path), updates)
+    if folder.origin and updates.epsilon is None:
+        source = read_source(path)
+        lost = _lost_budget(source, updates)
+        check_may_leave(lost, accepted)
+        notes += (each.warning for each in lost)
+        updates = updates if lost else replace(updates, epsilon=source.epsilon)
     if fewest and updates.masked is False:
         notes.append("Secure aggregation is turned off: unlike for this adapter, the coordinator sees every update.")
     text = _settings(place, warm_sections(folder, subject), updates, max(fewest, MIN_ORGANISATIONS))
@@ -380,17 +384,15 @@ def _warm_settings(
     return text, "\n".join([f"Warm start at global rank {config.adapter.global_rank}: {start.sentence}", *notes, ""])
 
 
-def _with_budget_of(source: Source, updates: UpdateOptions) -> UpdateOptions:
-    """Propose the budget of a private federation's adapter again. Raises Failed if a budget cannot be carried over."""
-    if (epsilon := source.epsilon) is None:
-        return updates
-    if updates.masked is False or not source.trains_core:
-        why = (
-            f"they were trained with epsilon {epsilon:g}, which this federation could not propose, so each site would "
-            "have to set policy.privacy itself"
-        )
-        check_may_leave([Finding("no-budget", why)], ())
-    return replace(updates, epsilon=epsilon)
+def _lost_budget(source: Source, updates: UpdateOptions) -> list[Finding]:
+    """Return a finding if the adapter has a budget that the new federation cannot propose again."""
+    if source.epsilon is None or (updates.masked is not False and source.trains_core):
+        return []
+    why = (
+        f"the weights were trained with epsilon {source.epsilon:g}, which this federation cannot propose, so each "
+        "site has to set policy.privacy itself"
+    )
+    return [Finding("no-budget", why)]
 
 
 def _check_warm_start(folder: Path, accepted: Collection[Risk]) -> str:

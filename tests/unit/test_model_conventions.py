@@ -345,6 +345,16 @@ def test_a_warm_start_does_not_weaken_protection_in_silence(
     assert words in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(("method", "epsilon"), [("core", 8), ("raflora-factors", None)])
+def test_an_accepted_finding_drops_only_a_budget_that_cannot_be_kept(tmp_path, capsys, method, epsilon) -> None:
+    folder = saved_adapter(tmp_path)
+    origin = Origin("f", "model", "", "causal-lm", (), (), (), "", "", method, 1, 1, 2, 2, "0", protection=SECURE)
+    write_origin(folder, origin)
+    assert main(["init", str(tmp_path / "fed"), "--from-adapter", str(folder), NO_BUDGET]) == 0
+    assert tomllib.loads((tmp_path / "fed/federation.toml").read_text())["aggregation"].get("epsilon") == epsilon
+    assert ("warning: the weights were trained with epsilon 8" in capsys.readouterr().out) == (epsilon is None)
+
+
 def test_deferred_counts_of_cut_texts_give_one_total():
     cuts = CutTexts(is_deferred=True)
     with capture_logs() as logs:
