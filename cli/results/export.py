@@ -204,7 +204,9 @@ async def export(
     source = read_source(from_) if from_ else None
     findings = findings_on(published.origin, source, is_sent=hub.push_to is not None, latest=published.latest)
     check_may_leave(findings, accept)
-    published = replace(published, origin=replace(published.origin, accepted_risks=recorded_risks(findings)))
+    budget = source.site_budget if source else None
+    recorded = replace(published.origin, accepted_risks=recorded_risks(findings), site_budget=budget)
+    published = replace(published, origin=recorded)
     if form.merged and base.model is None and from_ is not None:
         base = replace(base, model=named_base(from_, published.origin))
     elif base.model is None and base.revision is None and (near := from_ or connection.identity or identity_folder()):

@@ -110,6 +110,14 @@ class PrivacySection:
 
 
 @dataclass(frozen=True)
+class Budget:
+    """The privacy budget that a warm start from an adapter must keep."""
+
+    epsilon: float
+    trains_core: bool  # its federation trained core matrices, as a private one does
+
+
+@dataclass(frozen=True)
 class Origin(ModelRecord):
     """The provenance record of an exported folder."""
 
@@ -128,6 +136,7 @@ class Origin(ModelRecord):
     answer_scores: tuple[AnswerResult, ...] = ()  # of this adapter
     knowledge: Knowledge | None = None  # likewise
     accepted_risks: tuple[str, ...] = ()  # the kinds of findings despite which it was exported; see sharing.py
+    site_budget: Budget | None = None  # of the site from whose state folder it was exported
 
     @property
     def is_site_model(self) -> bool:

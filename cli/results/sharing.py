@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
-from raflora.cli.results.origin import BEST_FOLDER, Origin, PrivacySection, read_origin
+from raflora.cli.results.origin import BEST_FOLDER, Budget, Origin, PrivacySection, read_origin
 from raflora.cli.results.privacy_section import withdrawn_inside
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
@@ -65,19 +65,18 @@ class Source:
     owner: Path | None  # the state folder that holds it, or from which it was exported
 
     @property
-    def epsilon(self) -> float | None:
-        """The privacy budget of its site, or else the largest one of the federation's sites."""
+    def site_budget(self) -> Budget | None:
+        """The privacy budget of its site, which an export records."""
         past = read_history(self.owner) if self.owner else None
-        budget = past.settings.policy.privacy if past else None
-        if budget:
-            return budget.epsilon
-        return self.origin.protection.max_epsilon if self.origin.protection else None
+        if past and (privacy := past.settings.policy.privacy):
+            return Budget(privacy.epsilon, past.federation.load.order.trains_core)
+        return self.origin.site_budget
 
     @property
-    def trains_core(self) -> bool:
-        """Whether its federation trained core matrices, as a private one does."""
-        past = read_history(self.owner) if self.owner else None
-        return past.federation.load.order.trains_core if past else self.origin.method == "core"
+    def budget(self) -> Budget | None:
+        """The privacy budget of its site, or else the largest one of the federation's sites."""
+        largest = self.origin.protection.max_epsilon if self.origin.protection else None
+        return self.site_budget or (None if largest is None else Budget(largest, self.origin.method == "core"))
 
 
 def read_source(folder: Path) -> Source:
@@ -181,7 +180,7 @@ def _at_sites(source: Source) -> Iterator[Finding]:
     if same and predates_opt_outs(model := same[0], settings.data if settings else None):
         remedy = f"; `raflora personalize {owner} --again` makes a new one" * model.is_own
         yield Finding("withdrawn", f"{OPT_OUTS} has changed since {model.folder} was made{remedy}")
-    if origin.is_site_model and source.epsilon is not None:
+    if origin.is_site_model and source.budget:
         copy = global_copy(owner)
         covered = f"; it covers the global adapter, {copy.folder}" if copy else ""
         yield Finding("no-budget", f"this site's privacy budget does not cover its own model{covered}")

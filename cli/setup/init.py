@@ -17,8 +17,8 @@ from cyclopts.validators import Number
 from pydantic import ValidationError
 
 from raflora.cli.admin.authority import ACCESS_DAYS, open_authority
-from raflora.cli.results.origin import Origin
-from raflora.cli.results.sharing import Accept, Finding, Risk, Source, check_may_leave, findings_on, read_source
+from raflora.cli.results.origin import Budget, Origin
+from raflora.cli.results.sharing import Accept, Finding, Risk, check_may_leave, findings_on, read_source
 from raflora.cli.setup.init_model import (
     EXAMPLE,
     UNKNOWN_HEAD,
@@ -366,12 +366,11 @@ def _warm_settings(
     fewest, notes = _earlier_protection(folder.origin)
     if folder.origin and not subject.model and "/" not in folder.origin.base_model:
         subject = replace(subject, model=local_base(path, folder.origin))
-    if folder.origin and updates.epsilon is None:
-        source = read_source(path)
-        lost = _lost_budget(source, updates)
+    if folder.origin and updates.epsilon is None and (budget := read_source(path).budget):
+        lost = _lost_budget(budget, updates)
         check_may_leave(lost, accepted)
         notes += (each.warning for each in lost)
-        updates = updates if lost else replace(updates, epsilon=source.epsilon)
+        updates = updates if lost else replace(updates, epsilon=budget.epsilon)
     if fewest and updates.masked is False:
         notes.append("Secure aggregation is turned off: unlike for this adapter, the coordinator sees every update.")
     text = _settings(place, warm_sections(folder, subject), updates, max(fewest, MIN_ORGANISATIONS))
@@ -384,12 +383,12 @@ def _warm_settings(
     return text, "\n".join([f"Warm start at global rank {config.adapter.global_rank}: {start.sentence}", *notes, ""])
 
 
-def _lost_budget(source: Source, updates: UpdateOptions) -> list[Finding]:
-    """Return a finding if the adapter has a budget that the new federation cannot propose again."""
-    if source.epsilon is None or (updates.masked is not False and source.trains_core):
+def _lost_budget(budget: Budget, updates: UpdateOptions) -> list[Finding]:
+    """Return a finding if the new federation cannot propose the adapter's budget again."""
+    if updates.masked is not False and budget.trains_core:
         return []
     why = (
-        f"the weights were trained with epsilon {source.epsilon:g}, which this federation cannot propose, so each "
+        f"the weights were trained with epsilon {budget.epsilon:g}, which this federation cannot propose, so each "
         "site has to set policy.privacy itself"
     )
     return [Finding("no-budget", why)]

@@ -2,6 +2,7 @@
 
 import io
 import json
+import shutil
 import tomllib
 from dataclasses import replace
 from pathlib import Path
@@ -25,7 +26,8 @@ from raflora.common.reports.protection import ProtectionSummary
 from raflora.common.tasks import whisper_suppression
 from raflora.coordinator.defaults import evaluation_section
 from raflora.coordinator.manifest import WarmStart
-from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.agent.personalization import history
+from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
 from raflora.worker.data.columns.detection import detect_columns
 from raflora.worker.model_record import write_origin
 from raflora.worker.prediction.tally import TermTally
@@ -37,6 +39,7 @@ from raflora.worker.trainer.model.adapter import add_reference, load_model, writ
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.model.precision import _needs_float32_range, overflows
 from raflora.worker.trainer.tasks.registry import task_named
+from raflora.worker.trainer_protocol import Load
 
 pytestmark = [pytest.mark.torch, pytest.mark.search]
 QUIET: Any = {"batch": 4, "report": lambda *_: None}
@@ -353,6 +356,27 @@ def test_an_accepted_finding_drops_only_a_budget_that_cannot_be_kept(tmp_path, c
     assert main(["init", str(tmp_path / "fed"), "--from-adapter", str(folder), NO_BUDGET]) == 0
     assert tomllib.loads((tmp_path / "fed/federation.toml").read_text())["aggregation"].get("epsilon") == epsilon
     assert ("warning: the weights were trained with epsilon 8" in capsys.readouterr().out) == (epsilon is None)
+
+
+@pytest.mark.parametrize("trains_core", [True, False])
+def test_a_sites_budget_travels_with_its_export(tmp_path, monkeypatch, capsys, trains_core) -> None:
+    monkeypatch.chdir(tmp_path)
+    folder = shutil.copytree(saved_adapter(tmp_path), Path("a/adapter"))
+    origin = Origin("f", "model", "", "causal-lm", (), (), (), "", "", "a copy", 1, 1, 2, 2, "0")
+    write_origin(folder, replace(origin, site_adapter="together"))
+    Path("a/lock").touch()
+    policy = SitePolicy(privacy=PrivacyPolicy(epsilon=3))
+    site = WorkerConfig(model=ModelConfig(path="model"), data=DataConfig(train="train.csv"), policy=policy)
+    load = Load(site.model_dump_json(), replace(LLAMA_ORDER, trains_core=trains_core))
+    history.begin(Path("a"), history.Federation(load, "", "float32", 2))
+    assert main(["export", "shared", "--from", "a/adapter"]) == 0
+    shutil.rmtree("a")
+    assert main(["export", "again", "--from", "shared"]) == 0
+    code = main(["init", "fed", "--from-adapter", "again", "--model", "model", "--accept=untested"])
+    if trains_core:
+        assert tomllib.loads(Path("fed/federation.toml").read_text())["aggregation"].get("epsilon") == 3
+    else:
+        assert (code, "trained with epsilon 3" in capsys.readouterr().err) == (1, True)
 
 
 def test_deferred_counts_of_cut_texts_give_one_total():
