@@ -178,8 +178,9 @@ def _at_sites(source: Source) -> Iterator[Finding]:
     settings = current_settings(owner)
     same = [each for each in models if _digest_in(each.folder) == source.digest] or models
     if same and predates_opt_outs(model := same[0], settings.data if settings else None):
-        remedy = f"; `raflora personalize {owner} --again` makes a new one" * model.is_own
-        yield Finding("withdrawn", f"{OPT_OUTS} has changed since {model.folder} was made{remedy}")
+        own = f"{model.folder} was made; `raflora personalize {owner} --again` makes a new one"
+        copied = f"this site first trained, and {model.folder} may hold a person who is now listed"
+        yield Finding("withdrawn", f"{OPT_OUTS} has changed since {own if model.is_own else copied}")
     if origin.is_site_model and source.budget:
         copy = global_copy(owner)
         covered = f"; it covers the global adapter, {copy.folder}" if copy else ""

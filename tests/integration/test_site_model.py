@@ -235,7 +235,7 @@ def test_a_model_from_before_an_opt_out_is_not_exported():
         assert "the list of opt-outs has changed" in run("export", "out", "--from", source, code=1)[1]
     run("export", "out", "--from", "site/a", "--accept=withdrawn")
     shutil.rmtree("site/a/home")
-    assert "since site/a/adapter was made" in run("export", "copy", "--from", "site/a", code=1)[1].replace(
+    assert "site/a/adapter may hold a person" in run("export", "copy", "--from", "site/a", code=1)[1].replace(
         f"{Path.cwd()}/", ""
     )
 

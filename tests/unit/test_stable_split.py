@@ -12,12 +12,14 @@ from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
 from raflora.worker import egress
+from raflora.worker.agent.personalization.history import Federation, begin
+from raflora.worker.agent.personalization.site_model import SiteModel, predates_opt_outs
 from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
 from raflora.worker.data.loading import PreparedExamples, load_data
 from raflora.worker.data.site_records import history_of, open_records
 from raflora.worker.readers.rows import DataError
 from raflora.worker.split_rule import FILE, USED_FILE, Use, read_rule
-from raflora.worker.trainer_protocol import ModelOrder
+from raflora.worker.trainer_protocol import Load, ModelOrder
 
 UNPREPARED = SimpleNamespace(examples=lambda rows, **_: PreparedExamples(rows, len(rows)))
 TEXTS = "sequence-classification"
@@ -270,6 +272,37 @@ def test_a_person_who_opted_out_returns_only_if_the_site_confirms_it(site, chang
         loaded(site, NOTES, **options)
     (site / "state/opted-out.bin").unlink()
     loaded(site, NOTES, **options)
+
+
+def train_round(site, number, **options):
+    """Join and train as a worker does, and return the data settings and the IDs of the trained persons."""
+    found = loaded(site, NOTES, **options)
+    data = DataConfig(train=str(site / "notes.csv"), **options)
+    config = WorkerConfig(state_dir=site / "state", model=ModelConfig(path="model"), data=data)
+    load = Load(config.model_dump_json(), ModelOrder(TEXTS, (), (), (), 4, 0))
+    begin(site / "state", Federation(load, "", "float32", 4))
+    found.records.note(Use.TRAINED, number)
+    return data, [NOTES[n]["patient_id"] for n in found.train]
+
+
+def test_the_global_copy_predates_an_opt_out_only_if_a_listed_person_was_trained(site):
+    copy, listed = SiteModel(site / "state/adapter", None, None), site / "list.txt"
+    options = {"group_column": "patient_id", "opt_out": listed}
+    listed.write_text("1\n2\n")
+    data, trained = train_round(site, 1, **options)
+    listed.write_text("patient_id\n2\n9999\n1\n")
+    assert not predates_opt_outs(copy, data)
+    listed.write_text(f"1\n2\n00{trained[0]}\n")
+    assert predates_opt_outs(copy, data)
+    train_round(site, 3, **options)
+    assert predates_opt_outs(copy, data)
+
+
+def test_an_opt_out_counts_if_earlier_rounds_knew_no_persons(site):
+    _, trained = train_round(site, 1, group_by="none")
+    (site / "list.txt").write_text(f"{trained[0]}\n")
+    data, _ = train_round(site, 2, group_column="patient_id", opt_out=site / "list.txt")
+    assert predates_opt_outs(SiteModel(site / "state/adapter", None, None), data)
 
 
 def test_a_failed_first_start_is_no_join(site):

@@ -42,7 +42,7 @@ from raflora.worker.agent.personalization.messages import with_state_dir
 from raflora.worker.agent.personalization.missed_rounds import note_missed_rounds
 from raflora.worker.agent.personalization.retention import check_retention
 from raflora.worker.agent.personalization.selection import Adapter as Kept
-from raflora.worker.agent.personalization.site_model import note_opt_outs, site_model
+from raflora.worker.agent.personalization.site_model import site_model
 from raflora.worker.agent.stored_texts import deleting_outdated_reports
 from raflora.worker.model_record import record_in
 from raflora.worker.trainer_protocol import CheckRetention, Evaluate, Load, Loaded
@@ -182,8 +182,6 @@ class SiteCopy:
             # The settings or the base model's folder may have changed since this adapter was trained.
             contents = replace(contents, preprocessing=earlier.preprocessing or loaded.preprocessing)
             contents = replace(contents, prompting=earlier) if earlier.answer_ends else contents
-        if earlier is None or earlier.round != contents.round:
-            note_opt_outs(folder, self._context.config.data)
         write_personalized(folder, contents, past)
         return folder
 

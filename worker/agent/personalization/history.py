@@ -18,6 +18,8 @@ from raflora.common.system.durable import write_durably
 from raflora.worker.agent.messages import Blob, FinalAdapter, Task, TaskKind
 from raflora.worker.agent.personalization.recipe import without_skew
 from raflora.worker.config import CUSTOM, DataConfig, WorkerConfig
+from raflora.worker.readers.source_digest import content_digest
+from raflora.worker.split_rule import USED_FILE
 from raflora.worker.trainer_protocol import EvaluationPlan, Load
 
 WORK = "home-work"  # in the state folder: what a new model is made from; the one in `home` works without it
@@ -58,6 +60,19 @@ class ReceivedAdapter:
 
 
 @dataclass(frozen=True)
+class OptOutList:
+    """A list of opt-outs, and what its IDs are compared with."""
+
+    digest: str  # empty without a list
+    groups: tuple[str | None, str | None]  # data.group_column and data.group_by
+
+    @classmethod
+    def of(cls, data: DataConfig) -> "OptOutList":
+        """Return the list that these settings name, as it is now."""
+        return cls(content_digest(str(data.opt_out or "")), (data.group_column, data.group_by))
+
+
+@dataclass(frozen=True)
 class TrainingHistory:
     """The site's training history in one federation."""
 
@@ -69,6 +84,7 @@ class TrainingHistory:
     evaluation: EvaluationPlan = field(default_factory=EvaluationPlan)  # how the federation last evaluated
     best: ReceivedAdapter | None = None  # in BEST, if the federation has finished and its best round is not the last
     missed: Mapping[int, TrainingPlan] = field(default_factory=dict)  # as `plans`; see missed_rounds.py
+    first_opt_outs: OptOutList | None = None  # when the site first trained; None up to release 0.11.0
 
     @property
     def all_plans(self) -> Mapping[int, TrainingPlan]:
@@ -134,7 +150,10 @@ def begin(state_dir: Path, federation: Federation) -> None:
     past = read_history(state_dir)
     if past is None or past.federation.manifest_digest != federation.manifest_digest:
         shutil.rmtree(state_dir / WORK, ignore_errors=True)
-        past = TrainingHistory(federation)
+        past = None
+    if past is None or not (state_dir / USED_FILE).exists():
+        first = TrainingHistory(federation)
+        past = replace(past or first, first_opt_outs=OptOutList.of(first.settings.data))
     settings = with_absolute_paths(json.loads(federation.load.config_json))
     _write(state_dir, _with_settings(replace(past, federation=federation), settings))
 

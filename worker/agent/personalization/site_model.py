@@ -25,17 +25,17 @@ from raflora.worker.agent.personalization.data_digest import (
     digests_of,
 )
 from raflora.worker.agent.personalization.export import GLOBAL_COPY, HOME
-from raflora.worker.agent.personalization.history import read_history, with_absolute_paths, with_opt_outs_of
+from raflora.worker.agent.personalization.history import OptOutList, read_history, with_absolute_paths, with_opt_outs_of
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig, WorkerConfig
+from raflora.worker.data.site.opt_outs import may_list_trained_person
 from raflora.worker.model_record import ModelRecord, record_in
 from raflora.worker.peft_format import CHAT_TEMPLATE_FILE
-from raflora.worker.readers.source_digest import content_digest
+from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer_protocol import Load, Loaded
 
 GAIN_FILE = "gain.json"  # in a model's folder; it is written last
 _SOURCES_FILE = "sources.json"
-_OPT_OUTS_FILE = ".opt-outs"  # in the global adapter's copy: the digest of the list when the copy was made
 _NEXT = f".{HOME}-next"
 _REPLACED = f".{HOME}-replaced"  # the model while its successor takes its name
 
@@ -125,18 +125,23 @@ def changes_since(model: SiteModel, current: DataConfig | None = None) -> list[s
     return changes + changed_data(sources.digests, digests) + changed_settings(made_with.data, data)
 
 
-def note_opt_outs(copy: Path, data: DataConfig) -> None:
-    """Record with which list of opt-outs the site has received a new global adapter."""
-    write_durably(copy / _OPT_OUTS_FILE, content_digest(str(data.opt_out or "")).encode())
-
-
 def predates_opt_outs(model: SiteModel, current: DataConfig | None) -> bool:
-    """Return whether the list of opt-outs is known to have changed since the site made or received this adapter."""
+    """Return whether an own model was made with another list of opt-outs, or a copy may hold a listed person."""
     if model.is_own:
         return OPT_OUTS in changes_since(model, current)
-    noted = model.folder / _OPT_OUTS_FILE
-    now = content_digest(str(current.opt_out or "")) if current else ""
-    return bool(now) and noted.exists() and noted.read_bytes() != now.encode()
+    state_dir = model.folder.parent
+    if current is None or not current.train:
+        return False
+    past = read_history(state_dir)
+    first = past.first_opt_outs if past else None
+    now = OptOutList.of(current)
+    if not now.digest or (first and now.digest == first.digest):
+        return False
+    if not current.has_groups or (first and first.groups != now.groups):  # the trained persons are unknown
+        return True
+    with suppress(DataError):
+        return may_list_trained_person(state_dir, current)
+    return True
 
 
 async def load_as_trained(trainer: TrainerProcess, load: Load, config: WorkerConfig) -> Loaded:

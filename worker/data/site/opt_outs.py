@@ -11,9 +11,11 @@ from raflora.worker.config import DataConfig
 from raflora.worker.data.groups import written_groups_of
 from raflora.worker.data.site import past_opt_outs
 from raflora.worker.data.site.opt_out_list import KEPT_DIGITS, KnownIds, listed_ids
+from raflora.worker.data.site.used_records import UsedRecords
 from raflora.worker.readers.person_ids import canonical_id, has_lost_digits, padded_id, spellings_of
 from raflora.worker.readers.reading import read_lines
 from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.split_rule import Use, read_rule
 
 _COUNTED = "persons who opted out: {}, with {} records; listed but not found: {}"
 _SHOWN = 5  # places per log line
@@ -89,6 +91,19 @@ def listed_among(written: Sequence[str | None], config: DataConfig) -> set[str]:
     return {name for name in written if name and padded_id(name) in gone}
 
 
+def may_list_trained_person(state_dir: Path, config: DataConfig) -> bool:
+    """Return False only if the site has trained on nobody in `config.opt_out`. Reads no record. Raises DataError."""
+    used = UsedRecords(read_rule(state_dir), state_dir, is_read_only=True)
+
+    def is_trained(written: str) -> bool:
+        return used.has(used.id_digest(canonical_id(written)), Use.TRAINED)
+
+    listed = _entries(config, KnownIds(config.group_column or "", is_trained, have_digits=True, beginnings=frozenset()))
+    # A bare number also stands for a folder such as patient7, whose digest cannot be derived from it.
+    is_unclear = config.group_column is None and config.group_by == "path" and any(map(str.isdigit, listed))
+    return not used or is_unclear or any(map(is_trained, listed))
+
+
 def _check_ids(rows: Sequence[Row], written: Sequence[str | None]) -> None:
     for row, name in zip(rows, written, strict=True):
         if name and has_lost_digits(name):
@@ -108,8 +123,6 @@ def _file_of(written: Sequence[str | None], config: DataConfig, *, tells_apart: 
 
 
 def _read_list(config: DataConfig, files: Sequence[_File]) -> dict[str, str]:
-    """Return where each padded ID stands in the list."""
-    assert config.opt_out is not None  # noqa: S101
     known = KnownIds(
         column=config.group_column or "",
         has=lambda cell: bool(cell) and any(file.persons_named(cell) for file in files),
@@ -118,6 +131,12 @@ def _read_list(config: DataConfig, files: Sequence[_File]) -> dict[str, str]:
             name[:KEPT_DIGITS] for file in files for name in file.spellings if name[KEPT_DIGITS + 1 :]
         ),
     )
+    return _entries(config, known)
+
+
+def _entries(config: DataConfig, known: KnownIds) -> dict[str, str]:
+    """Return where each padded ID stands in the list."""
+    assert config.opt_out is not None  # noqa: S101
     try:
         lines = read_lines(config.opt_out.expanduser(), [known.column or "patient_id"])
         listed = listed_ids(lines, known)

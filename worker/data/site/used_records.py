@@ -94,9 +94,11 @@ class UsedRecords:
 
     def person_digest(self, record: KeyedRow) -> bytes:
         """Return the digest of the record's person, which is empty if it has none."""
-        if record.person is None:
-            return b""
-        name = record.person.encode(errors="surrogatepass")
+        return b"" if record.person is None else self.id_digest(record.person)
+
+    def id_digest(self, canonical: str) -> bytes:
+        """Return the digest of a person's canonical ID."""
+        name = canonical.encode(errors="surrogatepass")
         return blake2b(name, digest_size=16, key=self._key, person=b"person").digest()
 
     def _whole_digest(self, record: KeyedRow) -> bytes:
