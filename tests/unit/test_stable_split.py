@@ -2,6 +2,7 @@
 
 import json
 import random
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import numpy as np
@@ -272,6 +273,31 @@ def test_a_person_who_opted_out_returns_only_if_the_site_confirms_it(site, chang
         loaded(site, NOTES, **options)
     (site / "state/opted-out.bin").unlink()
     loaded(site, NOTES, **options)
+
+
+def with_ids(*ids):
+    return [*NOTES, *({**NOTES[0], "n": 900 + n, "text": f"Of {n}", "patient_id": one} for n, one in enumerate(ids))]
+
+
+@pytest.mark.parametrize(
+    ("first", "later", "dropped", "returns"),
+    [
+        (["p07"], ["p07", "p08"], ["p08"], True),
+        (["p07", "p08"], ["p7", "p8"], ["p08"], True),
+        (["p07"], ["p07", "p8"], ["p08"], True),
+        (["p07"], ["p07"], ["p08"], False),
+        (["p07"], ["p07", "p7"], [], False),
+        (["p07"], ["p07", "p8"], [f"p{n}" for n in range(8, 10_010)], False),
+    ],
+    ids=["arrives later", "respelled", "both", "never arrives", "another person", "a register"],
+)
+def test_a_listed_person_is_remembered_without_records_and_in_any_spelling(site, first, later, dropped, returns):
+    options = {"group_column": "patient_id", "opt_out": site / "list.txt"}
+    (site / "list.txt").write_text("\n".join(["p07", *dropped]))
+    loaded(site, with_ids(*first), **options)
+    (site / "list.txt").write_text("p07\n")
+    with pytest.raises(DataError, match="no longer lists 1 of") if returns else nullcontext():
+        loaded(site, with_ids(*later), **options)
 
 
 def train_round(site, number, **options):

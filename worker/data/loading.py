@@ -51,7 +51,7 @@ from raflora.worker.data.hold_out import (
 from raflora.worker.data.progress import with_progress
 from raflora.worker.data.references import References, references_of
 from raflora.worker.data.site.independence import check_independent
-from raflora.worker.data.site.opt_outs import check_nobody_returns, without_opt_outs
+from raflora.worker.data.site.opt_outs import without_opt_outs
 from raflora.worker.data.site.privacy_units import Units, split_independently, units_of
 from raflora.worker.data.site.replaced_data import warn_replaced_after_training
 from raflora.worker.data.site.shared_answers import warn_shared_answers
@@ -342,9 +342,9 @@ def load_split(
         given = _fingerprinter_for(split, nothing, preparation)
         warn_overlap(*split.rows, config, given, has_classes=nothing.has_classes or not reading.task)
     replaced = warn_replaced_after_training(split, history, sources[0])
-    trained, tested, opt_outs = without_opt_outs(*split.rows, config, has_budget=has_budget)
-    if history.state_dir is not None:
-        check_nobody_returns(history.state_dir, [*chain(*split.rows)], [*trained, *tested], config)
+    trained, tested, opt_outs = without_opt_outs(
+        *split.rows, config, has_budget=has_budget, state_dir=history.state_dir
+    )
     return split.only([*trained, *tested]), opt_outs, replaced
 
 

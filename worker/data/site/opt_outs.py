@@ -19,6 +19,7 @@ from raflora.worker.split_rule import Use, read_rule
 
 _COUNTED = "persons who opted out: {}, with {} records; listed but not found: {}"
 _SHOWN = 5  # places per log line
+_MAX_ABSENT = 10_000  # listed persons without a record; more make a register, of which a site keeps no copy
 
 log = structlog.get_logger()
 
@@ -40,13 +41,20 @@ class _File:
 
 
 def without_opt_outs(
-    train: Sequence[Row], test: Sequence[Row], config: DataConfig, *, has_budget: bool = False
+    train: Sequence[Row],
+    test: Sequence[Row],
+    config: DataConfig,
+    *,
+    has_budget: bool = False,
+    state_dir: Path | None = None,
 ) -> tuple[list[Row], list[Row], str]:
     """Return both splits without these persons, and their count in words. Raises DataError.
 
     With a budget, no record may decide how another's ID is read, so an entry stands for all spellings of its ID.
+    A `state_dir` remembers these persons, and none of them may return.
     """
     if config.opt_out is None:
+        _check_nobody_returns(state_dir, [*train, *test], config, set())
         return list(train), list(test), ""
     if not config.has_groups:
         raise DataError("data.opt_out lists persons, so it needs data.group_column or data.group_by")
@@ -62,8 +70,10 @@ def without_opt_outs(
     )
     if train and not kept:
         raise DataError(f"data.opt_out: {config.opt_out} lists everybody in the training split")
-    unknown = [where for entry, where in listed.items() if not any(file.persons_named(entry) for file in files)]
-    _check_matches(config, len(listed), unknown)
+    unknown = {entry: where for entry, where in listed.items() if not any(file.persons_named(entry) for file in files)}
+    _check_matches(config, len(listed), list(unknown.values()))
+    absent = unknown if len(unknown) <= _MAX_ABSENT else ()
+    _check_nobody_returns(state_dir, [*kept, *tested], config, {*gone[0], *gone[1], *absent})
     _warn_of_other_spellings(files, gone)
     in_train = {canonical_id(person) for person in gone[0]}
     num_persons = len(gone[0]) + sum(canonical_id(person) not in in_train for person in gone[1])
@@ -72,16 +82,6 @@ def without_opt_outs(
     if listed and (num_unnamed := sum(not name for ids in written for name in ids)):
         counted += f"; records without an ID, which stay in: {num_unnamed}"
     return kept, tested, counted
-
-
-def check_nobody_returns(state_dir: Path, rows: Sequence[Row], kept: Sequence[Row], config: DataConfig) -> None:
-    """Remember who is in `rows` but not `kept`. Raises DataError if `kept` has a person who was left out before."""
-    if config.opt_out is None and not (state_dir / past_opt_outs.FILE).exists():
-        return
-    if not config.has_groups:
-        return past_opt_outs.check_and_note(state_dir, gone=(), staying=None)
-    everybody, staying = ({padded_id(name) for name in written_groups_of(own, config) if name} for own in (rows, kept))
-    past_opt_outs.check_and_note(state_dir, gone=everybody - staying, staying=staying)
 
 
 def listed_among(written: Sequence[str | None], config: DataConfig) -> set[str]:
@@ -102,6 +102,16 @@ def may_list_trained_person(state_dir: Path, config: DataConfig) -> bool:
     # A bare number also stands for a folder such as patient7, whose digest cannot be derived from it.
     is_unclear = config.group_column is None and config.group_by == "path" and any(map(str.isdigit, listed))
     return not used or is_unclear or any(map(is_trained, listed))
+
+
+def _check_nobody_returns(state_dir: Path | None, kept: Sequence[Row], config: DataConfig, gone: set[str]) -> None:
+    """Remember the padded IDs in `gone`. Raises DataError if `kept` has a person who was remembered before."""
+    if state_dir is None or not (gone or (state_dir / past_opt_outs.FILE).exists()):
+        return
+    if not config.has_groups:
+        return past_opt_outs.check_and_note(state_dir, gone=(), staying=None)
+    staying = {padded_id(name) for name in written_groups_of(kept, config) if name}
+    past_opt_outs.check_and_note(state_dir, gone=gone - staying, staying=staying)
 
 
 def _check_ids(rows: Sequence[Row], written: Sequence[str | None]) -> None:

@@ -1,6 +1,7 @@
-"""The persons whom a site has ever left out, so that a damaged or forgotten list does not bring them back.
+"""The persons whom a site has ever left out or listed, so that a damaged or forgotten list does not bring them back.
 
-The file is a random key, followed by one keyed digest per person. It holds no ID.
+The file is a random key, followed by keyed digests of each ID as it was spelled and in its canonical form.
+It holds no ID.
 """
 
 import secrets
@@ -9,6 +10,7 @@ from hashlib import blake2b
 from pathlib import Path
 
 from raflora.common.system.durable import write_durably
+from raflora.worker.readers.person_ids import canonical_id
 from raflora.worker.readers.rows import DataError
 
 FILE = "opted-out.bin"  # in the state folder
@@ -27,13 +29,25 @@ def check_and_note(state_dir: Path, *, gone: Collection[str], staying: Collectio
     remedy = f"If they have agreed to take part again, delete {path}"
     if staying is None:
         raise DataError(f"persons have opted out at this site; restore data.opt_out and data.group_column. {remedy}")
-    if back := _digests(staying, key).intersection(earlier):
+    noted = set(earlier)
+    # Beside a 007 that is left out now, the data may have a 7 as another person.
+    told_apart = set(map(canonical_id, gone))
+    back = [
+        each
+        for each in staying
+        if _digest(each, key) in noted or (canonical_id(each) not in told_apart and _any_spelling(each, key) in noted)
+    ]
+    if back:
         raise DataError(
             f"data.opt_out no longer lists {len(back):,} of the persons who opted out; restore the list. {remedy}"
         )
-    if new := _digests(gone, key).difference(earlier):
+    if new := {digest for each in gone for digest in (_digest(each, key), _any_spelling(each, key))} - noted:
         write_durably(path, key + b"".join(sorted([*earlier, *new])), mode=0o600)
 
 
-def _digests(ids: Collection[str], key: bytes) -> set[bytes]:
-    return {blake2b(each.encode(errors="surrogatepass"), digest_size=_SIZE_BYTES, key=key).digest() for each in ids}
+def _any_spelling(padded: str, key: bytes) -> bytes:
+    return _digest(canonical_id(padded), key, kind=b"canonical")
+
+
+def _digest(name: str, key: bytes, *, kind: bytes = b"") -> bytes:
+    return blake2b(name.encode(errors="surrogatepass"), digest_size=_SIZE_BYTES, key=key, person=kind).digest()
