@@ -154,9 +154,14 @@ def test_a_line_without_an_id_is_refused(tmp_path):
         removed_by(written(tmp_path, "17\n#N/A\nNA\n\n"))
 
 
-@pytest.mark.parametrize("text", ["", "patient_id\n", "943 476 5919\n"])
-def test_a_list_that_matches_nobody_must_be_confirmed(text, tmp_path):
-    with pytest.raises(DataError, match="opt_out_may_match_nobody"):
+EMPTY = "is empty; .* remove data.opt_out; set it again and restart the worker once somebody does$"
+
+
+@pytest.mark.parametrize(
+    ("text", "advice"), [("", EMPTY), ("patient_id\n", EMPTY), ("943 476 5919\n", "opt_out_may_match_nobody")]
+)
+def test_a_list_that_matches_nobody_must_be_confirmed(text, advice, tmp_path):
+    with pytest.raises(DataError, match=advice):
         removed_by(written(tmp_path, text))
     assert removed_by(written(tmp_path, text), opt_out_may_match_nobody=True) == set()
 

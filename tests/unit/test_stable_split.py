@@ -275,6 +275,14 @@ def test_a_person_who_opted_out_returns_only_if_the_site_confirms_it(site, chang
     loaded(site, NOTES, **options)
 
 
+def test_a_list_that_is_set_later_moves_nobody_else(site):
+    before = loaded(site, NOTES, group_column="patient_id")
+    before.records.note(Use.TRAINED, 1)
+    (site / "list.txt").write_text("1\n")
+    after = loaded(site, NOTES, group_column="patient_id", opt_out=site / "list.txt")
+    assert (after.train, after.test) == (before.train - {0, 1, 2}, before.test - {0, 1, 2})
+
+
 def with_ids(*ids):
     return [*NOTES, *({**NOTES[0], "n": 900 + n, "text": f"Of {n}", "patient_id": one} for n, one in enumerate(ids))]
 

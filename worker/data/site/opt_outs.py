@@ -163,8 +163,8 @@ def _entries(config: DataConfig, known: KnownIds) -> dict[str, str]:
 def _check_matches(config: DataConfig, num_listed: int, unknown: Sequence[str]) -> None:
     if not num_listed and not config.opt_out_may_match_nobody:
         raise DataError(
-            f"data.opt_out: {config.opt_out} is empty; export it again. If nobody has opted out yet, confirm that with "
-            "data.opt_out_may_match_nobody = true"
+            f"data.opt_out: {config.opt_out} is empty; export it again. If nobody has opted out yet, remove "
+            "data.opt_out; set it again and restart the worker once somebody does"
         )
     if num_listed and len(unknown) == num_listed and not config.opt_out_may_match_nobody:
         raise DataError(
