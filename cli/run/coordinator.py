@@ -31,8 +31,10 @@ from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.server import run_coordinator
 from raflora.coordinator.servicers.handshake import sent_by_sites
+from raflora.coordinator.stores.backup import JOURNAL_FILE
+from raflora.coordinator.stores.database import sqlite_file
 from raflora.coordinator.stores.leader_lock import wait_for_server
-from raflora.worker.model_record import record_in, write_origin
+from raflora.worker.model_record import RECORD_FILE, record_in, write_origin
 from raflora.worker.peft_format import WEIGHTS_FILE, write_peft_folder
 
 if TYPE_CHECKING:
@@ -84,13 +86,17 @@ async def coordinator(
 
 def _check_export_dir(settings: CoordinatorConfig) -> None:
     """Raise ConfigError if the exports would replace an adapter that is not this federation's."""
-    folder = settings.export_dir
-    if folder is None or not (folder / WEIGHTS_FILE).exists():
+    if (top := settings.export_dir) is None:
         return
-    # A crash may have interrupted this federation's first export before its record.
-    record = record_in(folder)
-    if record.federation != settings.name if record else not settings.state_dir.exists():
-        raise ConfigError(f"export_dir: {folder} holds an adapter of another origin; move it, or choose another folder")
+    journal = sqlite_file(settings.store.journal) if settings.store.journal else settings.state_dir / JOURNAL_FILE
+    has_journal = journal is None or journal.exists()  # a standby may start before its database server answers
+    for folder in (top, top / BEST_FOLDER):
+        record = record_in(folder)
+        has_record = record.federation == settings.name if record else (folder / RECORD_FILE).exists()
+        if (folder / WEIGHTS_FILE).exists() and not (has_journal and has_record):
+            raise ConfigError(
+                f"export_dir: {folder} holds an adapter of another origin; move it, or choose another folder"
+            )
 
 
 def restart_process() -> NoReturn:
@@ -115,6 +121,9 @@ def _export(folder: Path, published: "PublishedAdapter", asked: Sequence[str] = 
     adapter = Adapter(published.adapter.modules, tensors)
     adapter = with_temperature(adapter, len(manifest.model.labels), published.temperature)
     sweep_parts(folder)  # left by an export that a crash interrupted
+    origin = origin_of_published(published, asked)
+    if not (folder / RECORD_FILE).exists():  # after a crash, weights without a record would count as foreign
+        write_origin(folder, origin)
     write_peft_folder(
         folder,
         in_target_units(adapter, manifest.model.task, manifest.model.labels),
@@ -124,4 +133,4 @@ def _export(folder: Path, published: "PublishedAdapter", asked: Sequence[str] = 
         modules_to_save=manifest.adapter.modules_to_save,
         convert=as_sliced,
     )
-    write_origin(folder, origin_of_published(published, asked))
+    write_origin(folder, origin)

@@ -9,10 +9,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from coordinators import CoordinatorProcess, clients_of, observing, settings_of
+from coordinators import CoordinatorProcess, clients_of, config_of, observing, settings_of
 
 from raflora.cli.main import main
 from raflora.cli.results.origin import read_origin
+from raflora.cli.run.coordinator import _check_export_dir
+from raflora.common.errors import ConfigError
 from raflora.common.reports.leakage import Verdict
 from raflora.common.system.digests import digest_of_file
 from raflora.worker.agent.identifier_results import record_verdict
@@ -159,3 +161,16 @@ def test_a_best_round_from_before_a_withdrawal_is_kept_back(federation, tmp_path
     assert export(tmp_path / "out", "--from", latest / "best") == 1
     assert "--accept withdrawn" in capsys.readouterr().err
     assert export(tmp_path / "out", "--from", latest) == 0
+
+
+@pytest.mark.parametrize("foreign", ["a new federation of the same name", "raflora.json", "best/raflora.json"])
+def test_a_coordinator_replaces_only_its_own_exports(foreign, federation, tmp_path) -> None:
+    folder = shutil.copytree(federation.export_dir, tmp_path / "export")
+    config = config_of(federation.export_dir.parent, export_dir=str(folder))
+    _check_export_dir(config)
+    if foreign.endswith(".json"):
+        (folder / foreign).unlink()
+    else:
+        config = config.model_copy(update={"state_dir": tmp_path})
+    with pytest.raises(ConfigError, match="another origin"):
+        _check_export_dir(config)
