@@ -86,7 +86,8 @@ async def run_demo(setting: DemoSetup, wishes: DemoOptions, screen: LocalScreen)
     files = write_settings(setting, METHOD)
     async with start_fork_servers(setting.folder, *files.tasks) as loaded:
         screen.title(f"Training with raFLoRA for {setting.rounds} rounds")
-        story = await run_federation(METHOD, files, screen, export=Export(setting.adapter), loaded=loaded)
+        export = Export(setting.adapter, takes_latest=True)  # the demo shows only the last round's scores
+        story = await run_federation(METHOD, files, screen, export=export, loaded=loaded)
         stories = [story]
         all_files = [files]
         if wishes.compare:

@@ -60,6 +60,7 @@ class Export:
     folder: Path
     base_model: str = ""  # a folder or Hub ID; empty means the federation's name for the model
     worker: Path | None = None  # a training site's settings file, which defines a language model's prompt format
+    takes_latest: bool = False  # in place of the best round
 
 
 class ProgressListener(Protocol):
@@ -187,7 +188,8 @@ def newest_gain(state_dir: Path) -> Gain | None:
 async def run_export(export: Export, address: str, log: Path, nursery: Path | None = None) -> tuple[str, ...]:
     """Run `raflora export` and return its loading lines and warnings. Raises Failed if the export fails."""
     command = ["-m", "raflora.cli.main", "export", str(export.folder), "--coordinator", address, "--format", "json"]
-    command.append("--round=0")  # the screen shows the last round's scores
+    if export.takes_latest:
+        command.append("--round=0")
     if export.base_model:
         command += ["--model", export.base_model]
     if export.worker is not None:

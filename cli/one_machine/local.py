@@ -110,6 +110,8 @@ def _show_adapter(story: RunRecord, folder: Path | None, screen: LocalScreen) ->
         screen.say("", "To export the adapter as a PEFT folder, rerun with --export-to FOLDER.")
         return
     screen.title(f"Exported a standard PEFT adapter: {folder}")
+    if 0 < story.ending.best.round < story.last_round.round:
+        screen.say(f"It is that of round {story.ending.best.round}, the best one.")
     for line in story.loading:
         screen.quote(f"  {line}")
     screen.say("", f"For another rank, a merged model or vLLM: raflora export --from {folder} --help")

@@ -35,7 +35,6 @@ from raflora.cli.results.loading import (
     unknown_base,
 )
 from raflora.cli.results.origin import (
-    BEST_FOLDER,
     Origin,
     PrivacySection,
     origin_of,
@@ -64,7 +63,7 @@ from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import Format
 from raflora.cli.support.roles import settings_of
-from raflora.cli.support.site_model import adapter_in
+from raflora.cli.support.site_model import adapter_in, best_in
 from raflora.cli.watching.rounds import list_rounds
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
 from raflora.common.lora.adapter import Adapter, Factors
@@ -196,7 +195,7 @@ async def export(
     folder = prepare_destination(folder, overwrite=overwrite)
     if from_ is not None:
         from_ = adapter_in(from_)
-        from_ = _best_in(from_) if form.round is None else from_
+        from_ = best_in(from_) if form.round is None else from_
         published = _from_folder(from_, form.rank)
     else:
         published = await _from_coordinator(connection, form, best=best, beside=folder)
@@ -337,23 +336,6 @@ async def _fetch_origin(
         )
     rounds = await list_rounds(connection)
     return origin_of(header, status, rounds.rounds, with_client_names=form.with_client_names)
-
-
-def _best_in(folder: Path) -> Path:
-    """Return the best round's folder if this is an `export_dir` in which an earlier round is the best."""
-    if not (folder / BEST_FOLDER / RECORD_FILE).exists():
-        return folder
-    latest = read_origin(folder)
-    best = read_origin(folder / BEST_FOLDER)
-    # After a retraining without a site, it may be left over from the discarded rounds.
-    is_current = (best.manifest_digest, best.num_withdrawn) == (latest.manifest_digest, latest.num_withdrawn)
-    if not (is_current and 0 < best.round < latest.round):
-        return folder
-    print(
-        plain(f"using {folder / BEST_FOLDER}: round {best.round} is the best; --round 0 takes the latest"),
-        file=sys.stderr,
-    )
-    return folder / BEST_FOLDER
 
 
 def _from_folder(folder: Path, rank: int) -> LoadedAdapter:

@@ -28,7 +28,7 @@ from raflora.cli.setup.init_model import (
 )
 from raflora.cli.setup.initial_adapter import read_folder, rehearse, warm_sections
 from raflora.cli.support.base_location import local_base, note_base
-from raflora.cli.support.site_model import adapter_in
+from raflora.cli.support.site_model import adapter_in, best_in
 from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import ADDRESS_FILE
 from raflora.common.errors import ConfigError
@@ -192,7 +192,7 @@ def init(
     place = _place_settings(folder, federation, hosts, port, is_local=bool(name) and set(name) <= set(_LOCAL_NAMES))
     text = note = ""
     if settings not in found and from_adapter is not None:
-        start = adapter_in(from_adapter)
+        start = best_in(adapter_in(from_adapter))
         text, note = _warm_settings(place, start, subject, updates, accept)
         note += _check_warm_start(start, accept)
     elif settings not in found:
@@ -249,7 +249,7 @@ def proposed_settings(
     if from_adapter is None:
         text = _settings(place, model_sections(subject), updates)
     else:
-        text, _ = _warm_settings(place, adapter_in(from_adapter), subject, updates)
+        text, _ = _warm_settings(place, best_in(adapter_in(from_adapter)), subject, updates)
     if UNKNOWN_HEAD in text:
         raise ConfigError(f"--model {subject.model}: its head layers are unknown; name them, as in --head classifier")
     settings = tomllib.loads(text)

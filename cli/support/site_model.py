@@ -1,11 +1,11 @@
-"""The one adapter that a site's state folder stands for in every command."""
+"""The one adapter that a site's state folder, or a coordinator's `export_dir`, stands for."""
 
 import shlex
 import sys
 from contextlib import suppress
 from pathlib import Path
 
-from raflora.cli.results.origin import read_origin
+from raflora.cli.results.origin import BEST_FOLDER, read_origin
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.site_settings import settings_for
 from raflora.common.errors import ConfigError
@@ -37,6 +37,21 @@ def adapter_in(folder: Path) -> Path:
         print("warning: this model is provisional; `raflora personalize` completes it", file=sys.stderr)
     warn_of_changes(folder, current_settings(folder))
     return model.folder
+
+
+def best_in(folder: Path) -> Path:
+    """Return the best round's folder if this is an `export_dir` in which an earlier round is the best."""
+    if not (folder / BEST_FOLDER / RECORD_FILE).exists():
+        return folder
+    latest = read_origin(folder)
+    best = read_origin(folder / BEST_FOLDER)
+    # After a retraining without a site, it may be left over from the discarded rounds.
+    is_current = (best.manifest_digest, best.num_withdrawn) == (latest.manifest_digest, latest.num_withdrawn)
+    if not (is_current and 0 < best.round < latest.round):
+        return folder
+    words = f"using {folder / BEST_FOLDER}: round {best.round} is the best; `raflora export --round 0` takes the latest"
+    print(plain(words), file=sys.stderr)
+    return folder / BEST_FOLDER
 
 
 def warn_of_changes(state_dir: Path, current: WorkerConfig | None) -> list[str]:

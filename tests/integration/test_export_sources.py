@@ -12,6 +12,7 @@ import pytest
 from coordinators import CoordinatorProcess, clients_of, config_of, observing, settings_of
 
 from raflora.cli.main import main
+from raflora.cli.one_machine.federation import Export, run_export
 from raflora.cli.results.origin import read_origin
 from raflora.cli.run.coordinator import _check_export_dir
 from raflora.common.errors import ConfigError
@@ -174,3 +175,9 @@ def test_a_coordinator_replaces_only_its_own_exports(foreign, federation, tmp_pa
         config = config.model_copy(update={"state_dir": tmp_path})
     with pytest.raises(ConfigError, match="another origin"):
         _check_export_dir(config)
+
+
+@pytest.mark.parametrize(("takes_latest", "expected"), [(False, 1), (True, 2)])
+async def test_a_local_run_exports_the_best_round(takes_latest, expected, federation, tmp_path) -> None:
+    await run_export(Export(tmp_path / "out", takes_latest=takes_latest), federation.address, tmp_path / "log")
+    assert read_origin(tmp_path / "out").round == expected

@@ -379,6 +379,15 @@ def test_a_sites_budget_travels_with_its_export(tmp_path, monkeypatch, capsys, t
         assert (code, "trained with epsilon 3" in capsys.readouterr().err) == (1, True)
 
 
+def test_a_warm_start_takes_the_best_round_of_an_export_dir(tmp_path) -> None:
+    latest = saved_adapter(tmp_path)
+    best = shutil.copytree(latest, tmp_path / "best").rename(latest / "best")
+    for number, folder in enumerate((best, latest), start=1):
+        write_origin(folder, Origin("f", "model", "", "causal-lm", (), (), (), "", "", "raflora", number, 2, 2, 2, "0"))
+    assert main(["init", str(tmp_path / "fed"), "--from-adapter", str(latest)]) == 0
+    assert tomllib.loads((tmp_path / "fed/federation.toml").read_text())["adapter"]["initial"] == str(best)
+
+
 def test_deferred_counts_of_cut_texts_give_one_total():
     cuts = CutTexts(is_deferred=True)
     with capture_logs() as logs:
