@@ -130,6 +130,7 @@ class Canned:
     error: RafloraError | None = None  # raised by every admin call and by FetchAdapter
     adapter: bytes = b""
     header: status_pb2.AdapterHeader = field(default_factory=status_pb2.AdapterHeader)
+    latest_header: status_pb2.AdapterHeader | None = None  # if `header` is that of an earlier round
     break_off_after: int | None = None  # bytes, once
     chunk_bytes: int = 100
     serving: bool = True
@@ -186,7 +187,8 @@ class _Status(status_pb2_grpc.StatusServiceServicer):
         self._canned.asked.append(request)
         if self._canned.error is not None:
             _abort(context, self._canned.error)
-        yield status_pb2.FetchAdapterResponse(header=self._canned.header)
+        latest = None if request.best or request.round else self._canned.latest_header
+        yield status_pb2.FetchAdapterResponse(header=latest or self._canned.header)
         for start in range(request.offset, len(self._canned.adapter), self._canned.chunk_bytes):
             limit = self._canned.break_off_after
             if request.digest and limit is not None and start >= limit:

@@ -234,7 +234,8 @@ async def describe_export(folder: Path, connection: Connection, *, best: bool) -
     today = datetime.now(UTC).date()
     details = ExportDetails(origin.rank, origin.rank, header.scaling, "", place, "float32", software_version(), today)
     made = ExportResult(folder, (), origin, details, _usage(folder, origin, details, form, BaseModelOptions()))
-    made = _with_warnings(made, [*(each.warning for each in findings_on(origin)), *audit_lines(origin)])
+    findings = findings_on(origin, latest=await _fetch_latest(connection) if best else None)
+    made = _with_warnings(made, [*(each.warning for each in findings), *audit_lines(origin)])
     return {**as_json(made), "size_bytes": header.float32_bytes or header.size_bytes}
 
 
@@ -312,11 +313,13 @@ async def _from_coordinator(connection: Connection, form: ExportOptions, *, best
         download.path.unlink(missing_ok=True)
     origin = await _fetch_origin(connection, download.header, form, best=best)
     adapter = with_temperature(adapter, len(origin.labels), origin.temperature)
-    latest = None
-    if origin.round and (best or form.round):
-        header = await fetch_header(connection, status_pb2.FetchAdapterRequest())
-        latest = privacy_section(record_from(header.privacy))
+    latest = await _fetch_latest(connection) if origin.round and (best or form.round) else None
     return LoadedAdapter(in_target_units(adapter, origin.task, origin.labels), download.header.scaling, origin, latest)
+
+
+async def _fetch_latest(connection: Connection) -> PrivacySection:
+    header = await fetch_header(connection, status_pb2.FetchAdapterRequest())
+    return privacy_section(record_from(header.privacy))
 
 
 async def _fetch_status(connection: Connection) -> status_pb2.FederationStatus:

@@ -89,7 +89,11 @@ class ExportCache:
         with tempfile.TemporaryFile(dir=self._folder.name) as file:
             with self._exporting, tempfile.TemporaryDirectory(dir=self._folder.name) as inner:
                 folder = Path(inner) / offer.folder
-                self._run("raflora.cli.main", "export", str(folder), "--format", "json", *which)
+                try:
+                    self._run("raflora.cli.main", "export", str(folder), "--format", "json", *which)
+                except ExportFailed as error:  # a browser cannot add a flag
+                    command = f"run: raflora export FOLDER {' '.join(which)} --accept"
+                    raise ExportFailed(str(error).replace("add --accept", command)) from None
                 # Weights compress poorly, so the archive is not compressed.
                 with zipfile.ZipFile(file, "w") as archive:
                     for part in sorted(folder.rglob("*")):

@@ -1,6 +1,7 @@
 """`raflora export`: from the coordinator's stream to a stock PEFT folder."""
 
 import json
+from contextlib import closing
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
@@ -14,8 +15,11 @@ from raflora.cli.main import main
 from raflora.cli.results import download
 from raflora.cli.results.export import describe_export
 from raflora.cli.support.connection import Connection
+from raflora.cli.web.adapters import ExportCache, ExportFailed
+from raflora.cli.web.follower import CoordinatorEndpoint
 from raflora.common.errors import NothingPublished, WrongRank
 from raflora.common.lora.codec import WireDtype, digest_of, encode
+from raflora.common.reports.leakage import ATTACKS, counts_by_score, leakage_vector
 from raflora.v1 import status_pb2
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE
 
@@ -108,6 +112,21 @@ async def test_the_dashboards_export_points_to_the_sites_audits(canned, tmp_path
     with serving(canned) as address:
         report = await describe_export(tmp_path / "adapter", Connection(coordinator=address), best=False)
     assert ("after their `raflora audit`" in str(report["warnings"])) == writes_text
+
+
+@pytest.mark.search
+def test_the_dashboard_warns_of_the_latest_rounds_leakage_and_names_the_command(canned):
+    scores = np.linspace(0, 1, 200)
+    leakage = leakage_vector(dict.fromkeys(ATTACKS, counts_by_score(scores + 1, scores)), None)
+    canned.latest_header = status_pb2.AdapterHeader(privacy={"leakage": leakage})
+    canned.latest_header.MergeFrom(canned.header)
+    canned.status.best.round = 3
+    with serving(canned) as address, closing(ExportCache(CoordinatorEndpoint(address, None))) as cache:
+        offer = cache.export("digest", "pets", best=True, is_evaluated=True)
+        assert "round 3 was not tested" in str(offer.report["warnings"])
+        command = "run: raflora export FOLDER --round 3 --accept untested"
+        with pytest.raises(ExportFailed, match=command), cache.download(offer):
+            pass
 
 
 def test_json_output_includes_the_vllm_command(
