@@ -43,8 +43,9 @@ def test_its_model_has_the_same_loss(run):
         assert found[model]["loss"] == pytest.approx(then[model]["loss"], rel=1e-4)
 
 
-def test_its_model_is_exported(run):
-    run("export", "--from", "a", "exported", "--merged", "--accept=leakage")
+def test_its_model_is_exported(run, request):
+    has_failed_a_test = request.node.callspec.params["run"] == "8111cbf4"
+    run("export", "--from", "a", "exported", "--merged", *["--accept=leakage"] * has_failed_a_test)
     merged, base = (load_file(f"{folder}/model.safetensors") for folder in ("exported", "model"))
     assert merged.keys() == base.keys()
     assert any((merged[name] != base[name]).any() for name in base)
