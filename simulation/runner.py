@@ -329,7 +329,6 @@ def _finished_before(
 
 
 def _locked(folder: Path) -> StateLock:
-    folder.mkdir(parents=True, exist_ok=True)  # readable by others, unlike a coordinator's state folder
     try:
         return lock_state_folder(folder)
     except StateInUse:
