@@ -35,7 +35,6 @@ from raflora.cli.results.loading import (
     unknown_base,
 )
 from raflora.cli.results.origin import (
-    BEST_FOLDER,
     Origin,
     PrivacySection,
     origin_of,
@@ -64,7 +63,7 @@ from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import Format
 from raflora.cli.support.roles import settings_of
-from raflora.cli.support.site_model import adapter_in
+from raflora.cli.support.site_model import adapter_in, best_in
 from raflora.cli.watching.rounds import list_rounds
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
 from raflora.common.lora.adapter import Adapter, Factors
@@ -196,7 +195,7 @@ async def export(
     folder = prepare_destination(folder, overwrite=overwrite)
     if from_ is not None:
         from_ = adapter_in(from_)
-        from_ = _best_in(from_) if form.round is None else from_
+        from_ = best_in(from_) if form.round is None else from_
         published = _from_folder(from_, form.rank)
     else:
         published = await _from_coordinator(connection, form, best=best, beside=folder)
@@ -204,7 +203,9 @@ async def export(
     source = read_source(from_) if from_ else None
     findings = findings_on(published.origin, source, is_sent=hub.push_to is not None, latest=published.latest)
     check_may_leave(findings, accept)
-    published = replace(published, origin=replace(published.origin, accepted_risks=recorded_risks(findings)))
+    budget = source.site_budget if source else None
+    recorded = replace(published.origin, accepted_risks=recorded_risks(findings), site_budget=budget)
+    published = replace(published, origin=recorded)
     if form.merged and base.model is None and from_ is not None:
         base = replace(base, model=named_base(from_, published.origin))
     elif base.model is None and base.revision is None and (near := from_ or connection.identity or identity_folder()):
@@ -233,7 +234,8 @@ async def describe_export(folder: Path, connection: Connection, *, best: bool) -
     today = datetime.now(UTC).date()
     details = ExportDetails(origin.rank, origin.rank, header.scaling, "", place, "float32", software_version(), today)
     made = ExportResult(folder, (), origin, details, _usage(folder, origin, details, form, BaseModelOptions()))
-    made = _with_warnings(made, [*(each.warning for each in findings_on(origin)), *audit_lines(origin)])
+    findings = findings_on(origin, latest=await _fetch_latest(connection) if best else None)
+    made = _with_warnings(made, [*(each.warning for each in findings), *audit_lines(origin)])
     return {**as_json(made), "size_bytes": header.float32_bytes or header.size_bytes}
 
 
@@ -311,11 +313,13 @@ async def _from_coordinator(connection: Connection, form: ExportOptions, *, best
         download.path.unlink(missing_ok=True)
     origin = await _fetch_origin(connection, download.header, form, best=best)
     adapter = with_temperature(adapter, len(origin.labels), origin.temperature)
-    latest = None
-    if origin.round and (best or form.round):
-        header = await fetch_header(connection, status_pb2.FetchAdapterRequest())
-        latest = privacy_section(record_from(header.privacy))
+    latest = await _fetch_latest(connection) if origin.round and (best or form.round) else None
     return LoadedAdapter(in_target_units(adapter, origin.task, origin.labels), download.header.scaling, origin, latest)
+
+
+async def _fetch_latest(connection: Connection) -> PrivacySection:
+    header = await fetch_header(connection, status_pb2.FetchAdapterRequest())
+    return privacy_section(record_from(header.privacy))
 
 
 async def _fetch_status(connection: Connection) -> status_pb2.FederationStatus:
@@ -335,27 +339,6 @@ async def _fetch_origin(
         )
     rounds = await list_rounds(connection)
     return origin_of(header, status, rounds.rounds, with_client_names=form.with_client_names)
-
-
-def _best_in(folder: Path) -> Path:
-    """Return the best round's folder if this is an `export_dir` in which an earlier round is the best."""
-    if not (folder / BEST_FOLDER / RECORD_FILE).exists():
-        return folder
-    latest = read_origin(folder)
-    best = read_origin(folder / BEST_FOLDER)
-    # After a retraining without a site, it may be left over from the discarded rounds.
-    is_current = (best.manifest_digest, _num_withdrawn(best)) == (latest.manifest_digest, _num_withdrawn(latest))
-    if not (is_current and 0 < best.round < latest.round):
-        return folder
-    print(
-        plain(f"using {folder / BEST_FOLDER}: round {best.round} is the best; --round 0 takes the latest"),
-        file=sys.stderr,
-    )
-    return folder / BEST_FOLDER
-
-
-def _num_withdrawn(origin: Origin) -> int:
-    return sum(site.has_withdrawn for site in origin.privacy.sites) if origin.privacy else 0
 
 
 def _from_folder(folder: Path, rank: int) -> LoadedAdapter:

@@ -110,6 +110,14 @@ class PrivacySection:
 
 
 @dataclass(frozen=True)
+class Budget:
+    """The privacy budget that a warm start from an adapter must keep."""
+
+    epsilon: float
+    trains_core: bool  # its federation trained core matrices, as a private one does
+
+
+@dataclass(frozen=True)
 class Origin(ModelRecord):
     """The provenance record of an exported folder."""
 
@@ -128,11 +136,17 @@ class Origin(ModelRecord):
     answer_scores: tuple[AnswerResult, ...] = ()  # of this adapter
     knowledge: Knowledge | None = None  # likewise
     accepted_risks: tuple[str, ...] = ()  # the kinds of findings despite which it was exported; see sharing.py
+    site_budget: Budget | None = None  # of the site from whose state folder it was exported
 
     @property
     def is_site_model(self) -> bool:
         """Whether a site fitted the adapter to its records after the federation, which it does without noise."""
         return self.site_adapter in ("home", "alone")
+
+    @property
+    def num_withdrawn(self) -> int:
+        """How many sites had withdrawn when the record was written."""
+        return sum(site.has_withdrawn for site in self.privacy.sites) if self.privacy else 0
 
     @property
     def is_evaluated(self) -> bool:

@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
-from raflora.cli.results.origin import BEST_FOLDER, Origin, PrivacySection, read_origin
+from raflora.cli.results.origin import BEST_FOLDER, Budget, Origin, PrivacySection, read_origin
 from raflora.cli.results.privacy_section import withdrawn_inside
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
@@ -65,19 +65,18 @@ class Source:
     owner: Path | None  # the state folder that holds it, or from which it was exported
 
     @property
-    def epsilon(self) -> float | None:
-        """The privacy budget of its site, or else the largest one of the federation's sites."""
+    def site_budget(self) -> Budget | None:
+        """The privacy budget of its site, which an export records."""
         past = read_history(self.owner) if self.owner else None
-        budget = past.settings.policy.privacy if past else None
-        if budget:
-            return budget.epsilon
-        return self.origin.protection.max_epsilon if self.origin.protection else None
+        if past and (privacy := past.settings.policy.privacy):
+            return Budget(privacy.epsilon, past.federation.load.order.trains_core)
+        return self.origin.site_budget
 
     @property
-    def trains_core(self) -> bool:
-        """Whether its federation trained core matrices, as a private one does."""
-        past = read_history(self.owner) if self.owner else None
-        return past.federation.load.order.trains_core if past else self.origin.method == "core"
+    def budget(self) -> Budget | None:
+        """The privacy budget of its site, or else the largest one of the federation's sites."""
+        largest = self.origin.protection.max_epsilon if self.origin.protection else None
+        return self.site_budget or (None if largest is None else Budget(largest, self.origin.method == "core"))
 
 
 def read_source(folder: Path) -> Source:
@@ -85,7 +84,8 @@ def read_source(folder: Path) -> Source:
     origin = read_origin(folder)
     digest = _digest_in(folder)
     parents = (folder.absolute().parent, folder.resolve().parent)  # either may be a link
-    places = filter(_is_readable, dict.fromkeys((*parents, Path.cwd())))
+    beside_latest = (latest.parent,) if (latest := _latest_of(folder)) else ()
+    places = filter(_is_readable, dict.fromkeys((*parents, *beside_latest, Path.cwd())))
     near = (each for place in places for each in (place, *sorted(place.iterdir())))
     state_dirs = tuple(dict.fromkeys(each for each in near if _is_readable(each) and has_had_worker(each)))
     owner = next((each for each in parents if each in state_dirs), None)
@@ -99,11 +99,13 @@ def findings_on(
 ) -> list[Finding]:
     """Return the reasons to keep weights back. If the command itself sends a site's weights, they need a test.
 
-    So does an earlier round, if the `latest` one has failed the test at all sites.
+    So does an earlier round, if the `latest` one has failed a test.
     """
     found = [*_in_record(origin), *(_at_sites(source) if source else ())]
-    if source and source.folder.name == BEST_FOLDER and (source.folder.parent / RECORD_FILE).exists():
-        latest = read_origin(source.folder.parent).privacy
+    if source and (folder := _latest_of(source.folder)):
+        later = read_source(folder)
+        latest = later.origin.privacy
+        found += _from_latest(source, later)
     if origin.round and _alarm_in(latest) and not (origin.privacy and origin.privacy.leakage):
         words = f"the latest round's leakage test says {_alarm_in(latest)}, and round {origin.round} was not tested"
         found.append(Finding("untested", words))
@@ -176,12 +178,29 @@ def _at_sites(source: Source) -> Iterator[Finding]:
     settings = current_settings(owner)
     same = [each for each in models if _digest_in(each.folder) == source.digest] or models
     if same and predates_opt_outs(model := same[0], settings.data if settings else None):
-        remedy = f"; `raflora personalize {owner} --again` makes a new one" * model.is_own
-        yield Finding("withdrawn", f"{OPT_OUTS} has changed since {model.folder} was made{remedy}")
-    if origin.is_site_model and source.epsilon is not None:
+        own = f"{model.folder} was made; `raflora personalize {owner} --again` makes a new one"
+        copied = f"this site first trained, and {model.folder} may hold a person who is now listed"
+        yield Finding("withdrawn", f"{OPT_OUTS} has changed since {own if model.is_own else copied}")
+    if origin.is_site_model and source.budget:
         copy = global_copy(owner)
         covered = f"; it covers the global adapter, {copy.folder}" if copy else ""
         yield Finding("no-budget", f"this site's privacy budget does not cover its own model{covered}")
+
+
+def _latest_of(folder: Path) -> Path | None:
+    """Return the `export_dir` of which this folder is the best round."""
+    folder = folder.resolve()
+    return folder.parent if folder.name == BEST_FOLDER and (folder.parent / RECORD_FILE).exists() else None
+
+
+def _from_latest(best: Source, latest: Source) -> Iterator[Finding]:
+    if latest.origin.num_withdrawn > best.origin.num_withdrawn:
+        yield Finding("withdrawn", f"a site has withdrawn since {best.folder} was written")
+    for state_dir in best.state_dirs if best.digest != latest.digest else ():
+        if not has_passed(state_dir, best.digest):
+            command = f"raflora audit {state_dir} --adapter {best.folder}"
+            for why in failed_tests(state_dir, latest.digest):
+                yield Finding("untested", f"the latest round has failed ({why}); test this one with `{command}`")
 
 
 def _models_in(state_dir: Path) -> list[SiteModel]:

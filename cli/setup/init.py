@@ -17,8 +17,8 @@ from cyclopts.validators import Number
 from pydantic import ValidationError
 
 from raflora.cli.admin.authority import ACCESS_DAYS, open_authority
-from raflora.cli.results.origin import Origin
-from raflora.cli.results.sharing import Accept, Finding, Risk, Source, check_may_leave, findings_on, read_source
+from raflora.cli.results.origin import Budget, Origin
+from raflora.cli.results.sharing import Accept, Finding, Risk, check_may_leave, findings_on, read_source
 from raflora.cli.setup.init_model import (
     EXAMPLE,
     UNKNOWN_HEAD,
@@ -28,7 +28,7 @@ from raflora.cli.setup.init_model import (
 )
 from raflora.cli.setup.initial_adapter import read_folder, rehearse, warm_sections
 from raflora.cli.support.base_location import local_base, note_base
-from raflora.cli.support.site_model import adapter_in
+from raflora.cli.support.site_model import adapter_in, best_in
 from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import ADDRESS_FILE
 from raflora.common.errors import ConfigError
@@ -192,7 +192,7 @@ def init(
     place = _place_settings(folder, federation, hosts, port, is_local=bool(name) and set(name) <= set(_LOCAL_NAMES))
     text = note = ""
     if settings not in found and from_adapter is not None:
-        start = adapter_in(from_adapter)
+        start = best_in(adapter_in(from_adapter))
         text, note = _warm_settings(place, start, subject, updates, accept)
         note += _check_warm_start(start, accept)
     elif settings not in found:
@@ -249,7 +249,7 @@ def proposed_settings(
     if from_adapter is None:
         text = _settings(place, model_sections(subject), updates)
     else:
-        text, _ = _warm_settings(place, adapter_in(from_adapter), subject, updates)
+        text, _ = _warm_settings(place, best_in(adapter_in(from_adapter)), subject, updates)
     if UNKNOWN_HEAD in text:
         raise ConfigError(f"--model {subject.model}: its head layers are unknown; name them, as in --head classifier")
     settings = tomllib.loads(text)
@@ -366,8 +366,11 @@ def _warm_settings(
     fewest, notes = _earlier_protection(folder.origin)
     if folder.origin and not subject.model and "/" not in folder.origin.base_model:
         subject = replace(subject, model=local_base(path, folder.origin))
-    if folder.origin and updates.epsilon is None and "no-budget" not in accepted:
-        updates = _with_budget_of(read_source(path), updates)
+    if folder.origin and updates.epsilon is None and (budget := read_source(path).budget):
+        lost = _lost_budget(budget, updates)
+        check_may_leave(lost, accepted)
+        notes += (each.warning for each in lost)
+        updates = updates if lost else replace(updates, epsilon=budget.epsilon)
     if fewest and updates.masked is False:
         notes.append("Secure aggregation is turned off: unlike for this adapter, the coordinator sees every update.")
     text = _settings(place, warm_sections(folder, subject), updates, max(fewest, MIN_ORGANISATIONS))
@@ -380,17 +383,15 @@ def _warm_settings(
     return text, "\n".join([f"Warm start at global rank {config.adapter.global_rank}: {start.sentence}", *notes, ""])
 
 
-def _with_budget_of(source: Source, updates: UpdateOptions) -> UpdateOptions:
-    """Propose the budget of a private federation's adapter again. Raises Failed if a budget cannot be carried over."""
-    if (epsilon := source.epsilon) is None:
-        return updates
-    if updates.masked is False or not source.trains_core:
-        why = (
-            f"they were trained with epsilon {epsilon:g}, which this federation could not propose, so each site would "
-            "have to set policy.privacy itself"
-        )
-        check_may_leave([Finding("no-budget", why)], ())
-    return replace(updates, epsilon=epsilon)
+def _lost_budget(budget: Budget, updates: UpdateOptions) -> list[Finding]:
+    """Return a finding if the new federation cannot propose the adapter's budget again."""
+    if updates.masked is not False and budget.trains_core:
+        return []
+    why = (
+        f"the weights were trained with epsilon {budget.epsilon:g}, which this federation cannot propose, so each "
+        "site has to set policy.privacy itself"
+    )
+    return [Finding("no-budget", why)]
 
 
 def _check_warm_start(folder: Path, accepted: Collection[Risk]) -> str:

@@ -2,17 +2,25 @@
 
 import asyncio
 import json
+import shutil
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
 import pytest
-from coordinators import CoordinatorProcess, clients_of, observing, settings_of
+from coordinators import CoordinatorProcess, clients_of, config_of, observing, settings_of
 
 from raflora.cli.main import main
+from raflora.cli.one_machine.federation import Export, run_export
 from raflora.cli.results.origin import read_origin
-from raflora.worker.peft_format import read_peft_folder
+from raflora.cli.run.coordinator import _check_export_dir
+from raflora.common.errors import ConfigError
+from raflora.common.reports.leakage import Verdict
+from raflora.common.system.digests import digest_of_file
+from raflora.worker.agent.identifier_results import record_verdict
+from raflora.worker.model_record import write_origin
+from raflora.worker.peft_format import WEIGHTS_FILE, read_peft_folder
 
 pytestmark = pytest.mark.search
 
@@ -131,3 +139,45 @@ def test_a_rank_beyond_the_global_one_is_refused(federation: Federation, tmp_pat
     assert export(tmp_path / "adapter", "--from", federation.export_dir, "--rank", 9) == 3
     assert export(tmp_path / "adapter", "--coordinator", federation.address, "--rank", 9) == 3
     assert not (tmp_path / "adapter").exists()
+
+
+@pytest.mark.parametrize("source", ["export", "export/best"])
+def test_the_latest_rounds_failed_audit_keeps_the_best_round_back(source, federation, tmp_path, capsys) -> None:
+    latest = shutil.copytree(federation.export_dir, tmp_path / "export")
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a/lock").touch()
+    record_verdict(tmp_path / "a", digest_of_file(latest / WEIGHTS_FILE), Verdict.LEAKS)
+    assert export(tmp_path / "out", "--from", tmp_path / source) == 1
+    assert "--accept untested" in capsys.readouterr().err
+    record_verdict(tmp_path / "a", digest_of_file(latest / "best" / WEIGHTS_FILE), Verdict.PASSED)
+    assert export(tmp_path / "out", "--from", tmp_path / source) == 0
+
+
+def test_a_best_round_from_before_a_withdrawal_is_kept_back(federation, tmp_path, capsys) -> None:
+    latest = shutil.copytree(federation.export_dir, tmp_path / "export")
+    origin = read_origin(latest)
+    first, *others = origin.privacy.sites
+    sites = (replace(first, has_withdrawn=True, updates=0), *others)  # as after a retraining without it
+    write_origin(latest, replace(origin, privacy=replace(origin.privacy, sites=sites)))
+    assert export(tmp_path / "out", "--from", latest / "best") == 1
+    assert "--accept withdrawn" in capsys.readouterr().err
+    assert export(tmp_path / "out", "--from", latest) == 0
+
+
+@pytest.mark.parametrize("foreign", ["a new federation of the same name", "raflora.json", "best/raflora.json"])
+def test_a_coordinator_replaces_only_its_own_exports(foreign, federation, tmp_path) -> None:
+    folder = shutil.copytree(federation.export_dir, tmp_path / "export")
+    config = config_of(federation.export_dir.parent, export_dir=str(folder))
+    _check_export_dir(config)
+    if foreign.endswith(".json"):
+        (folder / foreign).unlink()
+    else:
+        config = config.model_copy(update={"state_dir": tmp_path})
+    with pytest.raises(ConfigError, match="another origin"):
+        _check_export_dir(config)
+
+
+@pytest.mark.parametrize(("takes_latest", "expected"), [(False, 1), (True, 2)])
+async def test_a_local_run_exports_the_best_round(takes_latest, expected, federation, tmp_path) -> None:
+    await run_export(Export(tmp_path / "out", takes_latest=takes_latest), federation.address, tmp_path / "log")
+    assert read_origin(tmp_path / "out").round == expected

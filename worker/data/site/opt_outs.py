@@ -11,12 +11,15 @@ from raflora.worker.config import DataConfig
 from raflora.worker.data.groups import written_groups_of
 from raflora.worker.data.site import past_opt_outs
 from raflora.worker.data.site.opt_out_list import KEPT_DIGITS, KnownIds, listed_ids
+from raflora.worker.data.site.used_records import UsedRecords
 from raflora.worker.readers.person_ids import canonical_id, has_lost_digits, padded_id, spellings_of
 from raflora.worker.readers.reading import read_lines
 from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.split_rule import Use, read_rule
 
 _COUNTED = "persons who opted out: {}, with {} records; listed but not found: {}"
 _SHOWN = 5  # places per log line
+_MAX_ABSENT = 10_000  # listed persons without a record; more make a register, of which a site keeps no copy
 
 log = structlog.get_logger()
 
@@ -38,13 +41,20 @@ class _File:
 
 
 def without_opt_outs(
-    train: Sequence[Row], test: Sequence[Row], config: DataConfig, *, has_budget: bool = False
+    train: Sequence[Row],
+    test: Sequence[Row],
+    config: DataConfig,
+    *,
+    has_budget: bool = False,
+    state_dir: Path | None = None,
 ) -> tuple[list[Row], list[Row], str]:
     """Return both splits without these persons, and their count in words. Raises DataError.
 
     With a budget, no record may decide how another's ID is read, so an entry stands for all spellings of its ID.
+    A `state_dir` remembers these persons, and none of them may return.
     """
     if config.opt_out is None:
+        _check_nobody_returns(state_dir, [*train, *test], config, set())
         return list(train), list(test), ""
     if not config.has_groups:
         raise DataError("data.opt_out lists persons, so it needs data.group_column or data.group_by")
@@ -60,8 +70,10 @@ def without_opt_outs(
     )
     if train and not kept:
         raise DataError(f"data.opt_out: {config.opt_out} lists everybody in the training split")
-    unknown = [where for entry, where in listed.items() if not any(file.persons_named(entry) for file in files)]
-    _check_matches(config, len(listed), unknown)
+    unknown = {entry: where for entry, where in listed.items() if not any(file.persons_named(entry) for file in files)}
+    _check_matches(config, len(listed), list(unknown.values()))
+    absent = unknown if len(unknown) <= _MAX_ABSENT else ()
+    _check_nobody_returns(state_dir, [*kept, *tested], config, {*gone[0], *gone[1], *absent})
     _warn_of_other_spellings(files, gone)
     in_train = {canonical_id(person) for person in gone[0]}
     num_persons = len(gone[0]) + sum(canonical_id(person) not in in_train for person in gone[1])
@@ -72,21 +84,34 @@ def without_opt_outs(
     return kept, tested, counted
 
 
-def check_nobody_returns(state_dir: Path, rows: Sequence[Row], kept: Sequence[Row], config: DataConfig) -> None:
-    """Remember who is in `rows` but not `kept`. Raises DataError if `kept` has a person who was left out before."""
-    if config.opt_out is None and not (state_dir / past_opt_outs.FILE).exists():
-        return
-    if not config.has_groups:
-        return past_opt_outs.check_and_note(state_dir, gone=(), staying=None)
-    everybody, staying = ({padded_id(name) for name in written_groups_of(own, config) if name} for own in (rows, kept))
-    past_opt_outs.check_and_note(state_dir, gone=everybody - staying, staying=staying)
-
-
 def listed_among(written: Sequence[str | None], config: DataConfig) -> set[str]:
     """Return those of these IDs that `config.opt_out` lists in any spelling. Raises DataError."""
     file = _file_of(written, config, tells_apart=False)
     gone = {person for entry in _read_list(config, [file]) for person in file.persons_named(entry)}
     return {name for name in written if name and padded_id(name) in gone}
+
+
+def may_list_trained_person(state_dir: Path, config: DataConfig) -> bool:
+    """Return False only if the site has trained on nobody in `config.opt_out`. Reads no record. Raises DataError."""
+    used = UsedRecords(read_rule(state_dir), state_dir, is_read_only=True)
+
+    def is_trained(written: str) -> bool:
+        return used.has(used.id_digest(canonical_id(written)), Use.TRAINED)
+
+    listed = _entries(config, KnownIds(config.group_column or "", is_trained, have_digits=True, beginnings=frozenset()))
+    # A bare number also stands for a folder such as patient7, whose digest cannot be derived from it.
+    is_unclear = config.group_column is None and config.group_by == "path" and any(map(str.isdigit, listed))
+    return not used or is_unclear or any(map(is_trained, listed))
+
+
+def _check_nobody_returns(state_dir: Path | None, kept: Sequence[Row], config: DataConfig, gone: set[str]) -> None:
+    """Remember the padded IDs in `gone`. Raises DataError if `kept` has a person who was remembered before."""
+    if state_dir is None or not (gone or (state_dir / past_opt_outs.FILE).exists()):
+        return
+    if not config.has_groups:
+        return past_opt_outs.check_and_note(state_dir, gone=(), staying=None)
+    staying = {padded_id(name) for name in written_groups_of(kept, config) if name}
+    past_opt_outs.check_and_note(state_dir, gone=gone - staying, staying=staying)
 
 
 def _check_ids(rows: Sequence[Row], written: Sequence[str | None]) -> None:
@@ -108,8 +133,6 @@ def _file_of(written: Sequence[str | None], config: DataConfig, *, tells_apart: 
 
 
 def _read_list(config: DataConfig, files: Sequence[_File]) -> dict[str, str]:
-    """Return where each padded ID stands in the list."""
-    assert config.opt_out is not None  # noqa: S101
     known = KnownIds(
         column=config.group_column or "",
         has=lambda cell: bool(cell) and any(file.persons_named(cell) for file in files),
@@ -118,6 +141,12 @@ def _read_list(config: DataConfig, files: Sequence[_File]) -> dict[str, str]:
             name[:KEPT_DIGITS] for file in files for name in file.spellings if name[KEPT_DIGITS + 1 :]
         ),
     )
+    return _entries(config, known)
+
+
+def _entries(config: DataConfig, known: KnownIds) -> dict[str, str]:
+    """Return where each padded ID stands in the list."""
+    assert config.opt_out is not None  # noqa: S101
     try:
         lines = read_lines(config.opt_out.expanduser(), [known.column or "patient_id"])
         listed = listed_ids(lines, known)
@@ -134,8 +163,8 @@ def _read_list(config: DataConfig, files: Sequence[_File]) -> dict[str, str]:
 def _check_matches(config: DataConfig, num_listed: int, unknown: Sequence[str]) -> None:
     if not num_listed and not config.opt_out_may_match_nobody:
         raise DataError(
-            f"data.opt_out: {config.opt_out} is empty; export it again. If nobody has opted out yet, confirm that with "
-            "data.opt_out_may_match_nobody = true"
+            f"data.opt_out: {config.opt_out} is empty; export it again. If nobody has opted out yet, remove "
+            "data.opt_out; set it again and restart the worker once somebody does"
         )
     if num_listed and len(unknown) == num_listed and not config.opt_out_may_match_nobody:
         raise DataError(
