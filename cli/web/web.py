@@ -7,7 +7,6 @@ import ssl
 import sys
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Annotated
 
 from cyclopts import Parameter
 
@@ -41,8 +40,8 @@ class DashboardOptions:
     """A PEM file with your own certificate for the dashboard, including any intermediate certificates."""
     page_key: Path | None = None
     """A PEM file with the private key for --page-certificate."""
-    login: Annotated[bool, Parameter(show=False)] = False
-    """The default."""
+    login: bool = False
+    """Require the printed login URL, which is the default."""
     plain_http: bool = False
     """Allow a non-loopback address without TLS. Use this only behind a TLS proxy or on a private network."""
     without_login: bool = False
