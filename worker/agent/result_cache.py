@@ -26,7 +26,7 @@ _CHECKPOINTS = "checkpoint"
 # Settings that older releases lack. They are left out of the stamp when unset, so an upgrade causes no retraining.
 _NEWER_SETTINGS = frozenset(
     {"group_column", "ignore_columns", "image_range", "image_size", "keep_frozen", "one_hot", "skip_empty"}
-    | {"group_by", "keep_windows", "label_map", "opt_out", "questions"}
+    | {"group_by", "keep_windows", "label_map", "opt_out"}
     | {"groups_are_persons", "opt_out_may_match_nobody"}
 )
 _NEWER_COLUMNS = frozenset({"audio_column", "chosen_column", "rejected_column", "decimal_separator"})  # likewise
@@ -41,6 +41,7 @@ _OF_IDENTIFIERS = {
 }
 _NEWER_COLUMNS |= _OF_IDENTIFIERS
 _PLACEMENT = {"offload"}  # changes an update only by rounding, and older releases lack it
+_UNTRAINED = {"questions"}
 # Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
 _VOLATILE_FIELDS = (
     *("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds"),
@@ -81,7 +82,9 @@ def compute_data_stamp(config: WorkerConfig, task: str) -> str:
     lists = config.data.opt_out, config.data.public_values, config.data.personal_values
     files += [file_of(path.expanduser()) for path in lists if path]
     seen = [[str(path), path.stat().st_mtime_ns, path.stat().st_size] for path in files if path.is_file()]
-    dumped = config.model_dump(mode="json", include={"model", "data"}, exclude={"model": _PLACEMENT})
+    dumped = config.model_dump(
+        mode="json", include={"model", "data"}, exclude={"model": _PLACEMENT, "data": _UNTRAINED}
+    )
     for key in _NEWER_COLUMNS - config.data.model_dump(exclude_defaults=True).keys():
         del dumped["data"][key]
     dumped["data"]["chat"] = bool(config.data.chat)  # unset is false in older releases
@@ -138,7 +141,8 @@ def checkpoint_name(work: str, config: WorkerConfig, num_examples: int) -> str:
     unset = {key for key in ("split_column", "include", "exclude") if not getattr(config.data, key)}  # 0.7.0 lacks them
     unset |= _OF_IDENTIFIERS - config.data.model_dump(exclude_defaults=True).keys()
     settings = config.model_dump_json(
-        include={"model": True, "data": True, "policy": {"privacy"}}, exclude={"model": _PLACEMENT, "data": unset}
+        include={"model": True, "data": True, "policy": {"privacy"}},
+        exclude={"model": _PLACEMENT, "data": unset | _UNTRAINED},
     )
     return hashlib.sha256(f"{work} {num_examples} {listed_at} {settings}".encode()).hexdigest()
 
