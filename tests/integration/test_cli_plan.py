@@ -468,11 +468,11 @@ def test_a_plan_states_the_most_passes_of_a_run_that_may_be_extended(tmp_path, c
     config = {"model_type": "llama", "hidden_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
     (tmp_path / "config.json").write_text(json.dumps(config))
 
-    def states_limit(*options, limit='12 (rounds.max_passes), with up to 4 times the time and traffic."'):
+    def states_limit(*options, limit='60 (rounds.max_passes), with up to 20 times the time and traffic."'):
         plan = planned(capsys, "--model", tmp_path, "--task", "causal-lm", "--sites", "8x3", *options)
         return f"makes up to {limit}" in json.dumps(plan)
 
     assert states_limit("--examples", "2000")
-    small = "4 (rounds.max_passes), with up to 1.3 times the time and traffic. That setting is 12, but"
+    small = "20 (rounds.max_passes), with up to 6.7 times the time and traffic. That setting is 60, but"
     assert states_limit("--examples", "36", limit=small)
     assert not states_limit("--examples", "2000", "--passes", "3")

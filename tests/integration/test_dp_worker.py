@@ -88,7 +88,8 @@ async def test_heartbeats_do_not_reveal_the_number_of_records(site: Site) -> Non
     assert site.coordinator.steps == {(0, 0)}
 
     site.script.tasks = [task]
-    await site.work()
+    declined = site.config(SitePolicy()).model_copy(update={"without_privacy_budget": True})
+    await work(declined, site.trainer, site.time.clock)
     assert (1, 1) in site.coordinator.steps
 
 
