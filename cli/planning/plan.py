@@ -28,6 +28,7 @@ from raflora.cli.planning.rounds import with_planned_rounds, with_sized_training
 from raflora.cli.planning.sums_forecast import forecast_sums
 from raflora.cli.planning.tables import PlanAssumptions, plan_json, plan_screen
 from raflora.cli.planning.whole_time import Timings, whole_time
+from raflora.cli.results.sharing import Risk
 from raflora.cli.setup.init import FinishIn, FromAdapter, UpdateOptions, proposed_settings
 from raflora.cli.setup.init_model import ModelOptions, prompt_for_model
 from raflora.cli.setup.model_files import MetadataUnavailable, local_copy, read_metadata
@@ -156,6 +157,7 @@ class InitOptions(UpdateOptions):
     from_adapter: FromAdapter = None
     finish_in: FinishIn = NO_LIMIT
     ask: Annotated[bool, Parameter(show=False)] = False
+    accept: Annotated[tuple[Risk, ...], Parameter(show=False)] = ()
     # These change no figure.
     name: Annotated[tuple[str, ...], Parameter(show=False)] = ()
     federation: Annotated[str, Parameter(show=False)] = ""
@@ -261,7 +263,9 @@ def _new_config(
             read_metadata(source)  # without it, `init` would guess the task and the rank
     except MetadataUnavailable as error:
         raise ConfigError(f"--model: {error}; {_FROM_FOLDER}") from None
-    settings = proposed_settings(replace(subject, model=source), options, options.from_adapter, options.finish_in)
+    settings = proposed_settings(
+        replace(subject, model=source), options, options.from_adapter, options.finish_in, options.accept
+    )
     settings["model"]["base_model"] = subject.model or settings["model"]["base_model"]
     settings["name"] = options.federation or settings["name"]
     return load_settings(CoordinatorConfig, None, overrides=overrides, given=settings)

@@ -242,14 +242,18 @@ def _notes_on(settings: Mapping[str, Any]) -> Iterator[str]:
 
 
 def proposed_settings(
-    subject: ModelOptions, updates: UpdateOptions, from_adapter: Path | None = None, finish_in: str = NO_LIMIT
+    subject: ModelOptions,
+    updates: UpdateOptions,
+    from_adapter: Path | None = None,
+    finish_in: str = NO_LIMIT,
+    accepted: Collection[Risk] = (),
 ) -> dict[str, Any]:
     """Return the settings that `init` would write, without writing anything. Raises ConfigError."""
     place = _place_settings(Path(_DEFAULT_NAME), _DEFAULT_NAME, _LOCAL_NAMES, 0, is_local=True)
     if from_adapter is None:
         text = _settings(place, model_sections(subject), updates)
     else:
-        text, _ = _warm_settings(place, best_in(adapter_in(from_adapter)), subject, updates)
+        text, _ = _warm_settings(place, best_in(adapter_in(from_adapter)), subject, updates, accepted)
     if UNKNOWN_HEAD in text:
         raise ConfigError(f"--model {subject.model}: its head layers are unknown; name them, as in --head classifier")
     settings = tomllib.loads(text)

@@ -24,6 +24,8 @@ from raflora.worker.agent.personalization.selection import Adapter, Outcomes
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer_protocol import Load, ModelOrder
 
+SETTINGS = '{"model": {"path": "tiny"}, "data": {"train": "notes.csv"}}'
+
 
 def test_the_steps_of_a_phase_are_counted_across_its_stages(tmp_path: Path) -> None:
     (tmp_path / WORK).mkdir()
@@ -58,7 +60,7 @@ def test_a_result_is_printed_once_if_nothing_is_left_to_train(capsys):
 
 def test_a_gain_is_reported_only_for_the_latest_adapter(tmp_path: Path) -> None:
     order = ModelOrder("sequence-classification", (), (), (), 4, 7)
-    begin(tmp_path, Federation(Load("{}", order), "f" * 64, "float32", 4))
+    begin(tmp_path, Federation(Load(SETTINGS, order), "f" * 64, "float32", 4))
     gain = Gain("On your 100 held-out records", Adapter.HOME, 100, alone=0.7, together=0.8, home=0.9, give_or_take=0.1)
     (tmp_path / "home").mkdir()
     (tmp_path / "home/gain.json").write_text(json.dumps({"of": "a" * 12, **asdict(gain)}))
@@ -74,7 +76,7 @@ def test_a_reason_is_given_for_each_site_without_a_gain(tmp_path: Path) -> None:
         return WorkerConfig.model_validate({"model": {"path": "m"}, "data": {"train": "t.csv"}, **own, **settings})
 
     order = ModelOrder("sequence-classification", (), (), (), 4, 7)
-    begin(tmp_path / "bob", Federation(Load("{}", order), "f" * 64, "float32", 4))
+    begin(tmp_path / "bob", Federation(Load(SETTINGS, order), "f" * 64, "float32", 4))
     record_result(tmp_path / "bob", FinalAdapter(Blob("a" * 64, 1), None, 4, 1.0))
     few = Gain(gain_sentence(Outcomes((1.0,) * 4, (1.0,) * 4, (1.0,) * 4)), Adapter.HOME)
     (tmp_path / "bob/home").mkdir()
