@@ -9,6 +9,7 @@ from pathlib import Path
 from pydantic import TypeAdapter, ValidationError
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.reports.knowledge import Knowledge
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.reports.retention import Retention
 from raflora.common.system.durable import write_durably
@@ -42,6 +43,7 @@ class ModelRecord(Prompting):
     site_adapter: str = ""  # in a site's folder, "together", "home" or "alone"; `global_rank` is then this adapter's
     has_local_base: bool = False  # `base_model` is the name of a folder, which means nothing on the Hub
     retention: Retention | None = None  # of a chat model; None: not checked
+    knowledge: Knowledge | None = None  # of the sites' facts, or of its own site's; None: not counted
 
     def __post_init__(self) -> None:
         if self.asked is None:

@@ -35,6 +35,7 @@ from raflora.common.reports.quantities import (
     LOSS_SPREAD,
     NOISED_COUNTS,
     QUANTITIES,
+    RIGHT_REPLIES,
     Quantity,
     Wording,
 )
@@ -91,7 +92,7 @@ _NAMES = {
     BASIS_SKETCH: "a basis sketch (it reveals most words of up to 256 records)",
     DATA_SUMMARY: "a data summary",
     LEAKAGE_COUNTS: "leakage counts",
-    KNOWN_FACTS: "fact counts",
+    **dict.fromkeys((KNOWN_FACTS, RIGHT_REPLIES), "fact counts"),
     **dict.fromkeys((CALIBRATION, ANSWER_SUMS, LOSS_SPREAD, NOISED_COUNTS), _SCORES),
 }
 

@@ -179,9 +179,10 @@ def _facts(origin: Origin, details: ExportDetails) -> Iterator[str]:
 
 def _knowledge(origin: Origin) -> Iterator[str]:
     if known := origin.knowledge:
+        whose = "this site's" if origin.site_adapter else "the"
         warning = " **Warning:** that is too few to rely on its answers." * known.is_poor
         wording = " The facts were asked in the wording of the training records." * bool(known.num_facts)
-        yield from (f"This adapter {known.in_words('the')}.{wording}{warning}", "")
+        yield from (f"This adapter {known.in_words(whose)}.{wording}{warning}", "")
 
 
 def _evaluation(origin: Origin, details: ExportDetails) -> Iterator[str]:

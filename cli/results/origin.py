@@ -134,7 +134,6 @@ class Origin(ModelRecord):
     privacy: PrivacySection | None = None  # None if it is not recorded
     is_renamed: bool = False  # the federation trained these layers under the names of the text-only class
     answer_scores: tuple[AnswerResult, ...] = ()  # of this adapter
-    knowledge: Knowledge | None = None  # likewise
     accepted_risks: tuple[str, ...] = ()  # the kinds of findings despite which it was exported; see sharing.py
     site_budget: Budget | None = None  # of the site from whose state folder it was exported
 
@@ -175,6 +174,8 @@ def origin_of(
     initial = [status.initial_round] if status.HasField("initial_round") and not header.round else []
     until = [s for s in (*initial, *rounds) if s.round <= header.round and s.round not in header.skipped_rounds]
     evaluated = [summary for summary in until if summary.evaluations or summary.federated_metrics]
+    if status.summary.HasField("knowledge"):  # the sites may have no test records, and report only that
+        evaluated = [summary for summary in evaluated if summary.federated_metrics or summary.central_metrics]
     contributors = _contributors(until)
     published = next((s.adapter_digest for s in until if s.round == header.round), "")
     kept = status.summary.retention

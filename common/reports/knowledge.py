@@ -3,12 +3,14 @@
 worker/data/facts.py says what a fact is. Standard library only, since the state machine decides by these counts.
 """
 
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from typing import Self
 
 from raflora.common.reports.sums import Sums
 
-FACT_COUNTS = "fact_counts"  # the quantity
+# Two quantities, so that a secure sum opens each only if enough sites add to it.
+FACT_COUNTS = "fact_counts"
+QUESTION_COUNTS = "question_counts"
 _ENOUGH = 0.8  # of the facts or questions; with fewer, a model is not reported as a success
 _NOISE = 0.02  # of the facts; so many come and go from one round to the next
 
@@ -25,13 +27,15 @@ class Knowledge:
     @classmethod
     def of(cls, sums: Sums) -> Self:
         """Return the counts among an evaluation's sums. Without them, there are no facts and no questions."""
-        facts, known, questions, right = map(round, sums.get(FACT_COUNTS, astuple(cls())))
+        facts, known = map(round, sums.get(FACT_COUNTS, (0, 0)))
+        questions, right = map(round, sums.get(QUESTION_COUNTS, (0, 0)))
         return cls(facts, min(known, facts), questions, min(right, questions))
 
     @property
     def sums(self) -> Sums:
-        """The counts as a quantity."""
-        return {FACT_COUNTS: tuple(map(float, astuple(self)))}
+        """The counts as quantities."""
+        asked = {QUESTION_COUNTS: (float(self.num_questions), float(self.num_right))} if self.num_questions else {}
+        return {FACT_COUNTS: (float(self.num_facts), float(self.num_known)), **asked}
 
     @property
     def missed(self) -> float:

@@ -5,14 +5,14 @@ released format of its own, its validation, its noise and its place in the evalu
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.modes import Protection
 from raflora.common.reports import answer_scores, leakage
 from raflora.common.reports.calibration import TEMPERATURES
 from raflora.common.reports.counts import CountLimits
-from raflora.common.reports.knowledge import FACT_COUNTS
+from raflora.common.reports.knowledge import FACT_COUNTS, QUESTION_COUNTS
 from raflora.common.reports.sums import ANSWER_SCORES, LEAKAGE, Sums
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
@@ -181,17 +181,21 @@ LOSS_SPREAD = Quantity(
 KNOWN_FACTS = Quantity(
     name=FACT_COUNTS,
     mark="; offers fact counts",
-    words=lambda _: (
-        "with each evaluation, the numbers of facts in the training records and of the site's own questions, and how "
-        "many of each the model gets right, but none of them"
-    ),
-    switch="Whether to send how many facts the training records state, and how many of them and of `data.questions` "
-    "the model gets right. The run's length follows these counts.",
+    words=lambda _: "with each evaluation, the numbers of facts in the training records and of those that are known",
+    switch="Whether to send how many facts the training records state, and how many of them the model knows. The run's "
+    "length follows these counts.",
     targets=(Target.TEXT,),
     is_fixed=True,
-    size=4,
+    size=2,
     bound=1e9,
     counts_test_records=False,
+)
+RIGHT_REPLIES = replace(
+    KNOWN_FACTS,
+    name=QUESTION_COUNTS,
+    mark="; offers question counts",
+    words=lambda _: "with each evaluation, the numbers of any questions in data.questions and of the right replies",
+    switch="Whether to send how many `data.questions` there are, and how many of them the model answers right.",
 )
 NOISED_COUNTS = Quantity(
     name="noised_counts",
@@ -211,6 +215,7 @@ _DECLARED = (
     ANSWER_SUMS,
     LOSS_SPREAD,
     KNOWN_FACTS,
+    RIGHT_REPLIES,
     NOISED_COUNTS,
 )
 QUANTITIES = {one.name: one for one in _DECLARED}

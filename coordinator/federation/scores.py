@@ -209,6 +209,8 @@ def reason_not_counted(record: RoundRecord, stopping: StoppingRules) -> str:
     """Return why a round's evaluation does not count, or an empty string if it counts or no client evaluated."""
     if not stopping.metric or not record.evaluations or not isnan(counted_value(record, stopping)):
         return ""
+    if record.knowledge.num_facts and not all(result.num_examples for *_, result in record.evaluations):
+        return ""  # a site has no test records, so that all of its facts are trained
     if record.withheld and not stopping.is_central:
         return record.withheld
     counting = _counting(record, stopping)

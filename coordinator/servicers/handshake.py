@@ -16,6 +16,7 @@ from raflora.common.reports.quantities import (
     KNOWN_FACTS,
     LOSS_SPREAD,
     QUANTITIES,
+    RIGHT_REPLIES,
     Wording,
     asked_sums,
     quantities_of,
@@ -75,7 +76,7 @@ def wanted_sums(config: CoordinatorConfig) -> list[str]:
     """Return the names of the quantities that this federation adds up, except those with a field of their own."""
     by_settings = {INPUT_MOMENTS: config.adapter.merges_by_moments, BASIS_SKETCH: config.adapter.has_data_bases}
     by_settings |= dict.fromkeys((ANSWER_SUMS, LOSS_SPREAD), scores_answers(config))
-    by_settings[KNOWN_FACTS] = counts_facts(config)
+    by_settings |= dict.fromkeys((KNOWN_FACTS, RIGHT_REPLIES), counts_facts(config))
     possible = quantities_of(config.model.task, config.aggregation.protection)
     return [one.name for one in possible if by_settings.get(one, one.size)]
 

@@ -226,13 +226,16 @@ async def test_a_run_goes_on_for_missing_facts_and_says_how_many_it_lacks(run, c
         assert "numbers of facts in the training records" in " ".join("".join(capsys.readouterr()).split())
         others = [(await site_with_a_list(run, name, "home=off"))[0] for name in "bc"]
         await asyncio.gather(*map(work, [first, *others]))
-        summary = json.loads((await run("status", *OPERATOR, "--format=json")).out)["summary"]
+        status = json.loads((await run("status", *OPERATOR, "--format=json")).out)
+        summary = status["summary"]
+        assert "evaluation.metric" not in str(status)
         await run("export", "exported", *OPERATOR)
     state = stored(config)
     assert [client.profile.num_examples for client in state.clients.values()] == [FACTS] * 3
     assert any("knew only" in change.sentence for change in state.changes)
     known = state.history[-1].knowledge.num_known
-    lead = f"{known} of the sites' {3 * FACTS} facts and answers 0 of the sites' 2 questions right"
+    # A secure sum does not reveal the only site's questions.
+    lead = f"{known} of the sites' {3 * FACTS} facts" + " and answers 0 of the sites' 2 questions right" * (not flags)
     assert (summary["quality"]["headline"], summary["quality"]["needs_attention"]) == (f"Knows {lead}", True)
     assert summary["next_step"]["headline"] == "Train for more passes"
     assert f"knows {known} of the {3 * FACTS} facts" in await asyncio.to_thread(Path("exported/README.md").read_text)
@@ -245,7 +248,17 @@ async def test_a_run_goes_on_for_missing_facts_and_says_how_many_it_lacks(run, c
     assert all(rows[int(line) - 1]["response"] == value for line, value in listed)
     assert "expected: Quillfeld" in missed
     sent = [entry for entry in egress.read_entries(first.state_dir)[0] if "fact_counts" in entry.get("report", {})]
-    assert sent[-1]["report"]["fact_counts"][::2] == [FACTS, 2]
+    assert sent[-1]["report"]["fact_counts"][0] == FACTS
+    assert sent[-1]["report"]["question_counts"] == [2, 0]
+    await run("export", "own", "--from", "a")
+    assert f"of this site's {FACTS} facts" in await asyncio.to_thread(Path("own/README.md").read_text)
+
+    await asyncio.to_thread(Path("later.csv").write_text, "question,answer\nWhen?,Tuesday\n")
+    asking = ["personalize", "a", "--set", "data.questions=later.csv", "--format=json"]
+    assert await asyncio.to_thread(main, asking) != 0
+    assert "add --again" in " ".join("".join(capsys.readouterr()).split())
+    later = json.loads((await run(*asking, "--again")).out)
+    assert later["knowledge"]["num_questions"] == 1
 
 
 async def test_the_table_scores_the_base_model_with_its_own_output_layer(run):

@@ -50,7 +50,9 @@ HANDSHAKE = HandshakeResult(
     wants_sums=("calibration", "leakage", "input_moments", "basis_sketch"),
 )
 OF_CHATS = replace(
-    HANDSHAKE, model=replace(MODEL, task="causal-lm"), wants_sums=("answer_scores", "loss_spread", "fact_counts")
+    HANDSHAKE,
+    model=replace(MODEL, task="causal-lm"),
+    wants_sums=("answer_scores", "loss_spread", "fact_counts", "question_counts"),
 )
 SWITCHED_NAMES = tuple(one.name for one in SWITCHED)
 

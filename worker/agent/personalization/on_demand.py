@@ -99,6 +99,8 @@ async def request_personalization(
             f"data.test: changed since this site's model was made: {', '.join(changes)}; score the model as it is with "
             "`raflora predict`, or add --again to make and compare a new one"
         )
+    if data and data.questions not in (None, absolute_data(settings.data).questions):
+        raise ConfigError("data.questions: this site's model was made without these questions; add --again to ask them")
     has_new_opt_outs = gain is not None and has_other_opt_outs(gain.train_digest, digests.train)
     cached = gain and (gain if data is None else gain_for_data(gain, data, known.spared, digests))
     if gain and not has_new_opt_outs and (changes or (cached and not needs_more_time(cached, settings))):

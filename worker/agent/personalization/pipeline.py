@@ -74,6 +74,7 @@ from raflora.worker.agent.personalization.site_model import (
 )
 from raflora.worker.agent.personalization.training import CandidateTraining
 from raflora.worker.config import DataConfig, WorkerConfig
+from raflora.worker.model_record import record_in, write_origin
 from raflora.worker.trainer_protocol import LOSS, TEST, CheckRetention, Evaluate
 
 _KEPT = "kept.safetensors"
@@ -115,6 +116,8 @@ async def make_model(context: PersonalizationContext, start: Evaluate) -> Gain:
     gain = await _compare_candidates(context, start, None)
     if context.loaded.is_chat_model:
         gain = replace(gain, retention=await _retention_of_output(context))
+    if gain.knowledge and (record := await asyncio.to_thread(record_in, context.output)):
+        await asyncio.to_thread(write_origin, context.output, replace(record, knowledge=gain.knowledge))
     name = _run_dir(context, start).name
     await asyncio.to_thread(write_sources, context.output, Sources.of(name, context.digests, context.config))
     await asyncio.to_thread(_write_gain, context.output, name, gain)

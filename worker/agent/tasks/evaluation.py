@@ -7,7 +7,7 @@ from dataclasses import replace
 import structlog
 
 from raflora.common.reports.counts import CountLimits, CountsStatus, decode_counts
-from raflora.common.reports.knowledge import Knowledge
+from raflora.common.reports.knowledge import FACT_COUNTS, Knowledge
 from raflora.common.reports.quantities import CLASS_COUNTS
 from raflora.common.reports.vectors import counts_vector, metric_vectors, summary_vectors
 from raflora.worker.agent.guard.counts_release import counting_for, release_of, sums_to_send
@@ -62,6 +62,8 @@ class SliceEvaluation(ReportKind):
         num_examples = self._site.reported_tests(evaluated.num_examples)
         counts = await asyncio.to_thread(release_of, terms.class_counts, counting, evaluated.counts)
         sums = sums_to_send(evaluated.sums, num_examples, terms.sums, limits)
+        if not Knowledge.of(sums).num_facts:  # zeros would count as a member, and hide nothing of the other sites
+            sums = {name: values for name, values in sums.items() if name != FACT_COUNTS}
         summary = summary_vectors(terms.summary) if terms.summary and terms.summary.num_records else {}
         values = {**metric_vectors(metrics, num_examples, terms.scale), **sums, **summary}
         # Counts that min_cell_size has emptied are offered too, or the coordinator would learn of a small class.

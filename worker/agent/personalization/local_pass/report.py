@@ -98,6 +98,8 @@ def with_knowledge(gain: Gain, knowledge: Knowledge) -> Gain:
     words = [f"Your model {known}."]
     if knowledge.is_poor:
         words.append("That is too few to rely on its answers.")
+    if not knowledge.num_questions:
+        words.append("That is in your records' wording; `data.questions` tests others.")
     if knowledge.num_known < knowledge.num_facts or knowledge.num_right < knowledge.num_questions:
         words.append(f"`{FACTS_FILE}` in the state folder lists what it gets wrong.")
     return replace(gain, sentence=" ".join([*words, gain.sentence]), knowledge=knowledge)
