@@ -96,7 +96,7 @@ def learned_rows():
         right = [100 * fmean(row["global"]["right"].values()) for row in rows]
         return [spread(each) if each else "-" for each in (shown, written, right)]
 
-    keys = [(240, "default secure"), (120, "default secure"), (120, "pooled 1e-3 60"), (45, "default secure")]
+    keys = [(240, "default secure"), (120, "default secure"), (120, "pooled 1e-3 60")]
     return [cells([row for row in rows_in("facts.jsonl") if (row["facts"], row["arm"]) == key]) for key in keys]
 
 
