@@ -53,11 +53,11 @@ from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.data.population import SimulatedClient, pooled_client
 from raflora.simulation.engine.local_pass import SimulatedSite
 from raflora.simulation.engine.personalization import rounds_of
+from raflora.worker.adapter_files.peft_format import WEIGHTS_FILE, read_peft_folder
 from raflora.worker.agent.identifier_results import identifier_test_lines
 from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter, plan_for, untrained
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.site_model import global_copy, site_model
-from raflora.worker.peft_format import WEIGHTS_FILE, read_peft_folder
 from raflora.worker.scoring.general_questions import QUESTIONS
 from raflora.worker.trainer.general_chat import general_chat
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate

@@ -37,7 +37,7 @@ from raflora.common.recipe.versions import WITH_ADAPTER_MUON
 from raflora.common.settings import disable_native_jit
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.offloading import OFFLOADS, Offload
+from raflora.worker.device.offloading import OFFLOADS, Offload
 from raflora.worker.trainer.dry_run import longest_conversations, longest_example, put_adapter
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.out_of_memory import free_memory

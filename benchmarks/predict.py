@@ -27,7 +27,7 @@ from benchmarks.common.turns import MIN_REPETITIONS, cpu_ratio, take_turns, time
 from raflora.cli.prediction.predict import predict
 from raflora.cli.results.origin import Origin
 from raflora.common.reports.preprocessing import Preprocessing
-from raflora.worker.model_record import write_origin
+from raflora.worker.adapter_files.model_record import write_origin
 from raflora.worker.trainer.model.base_model import digest_of_weights
 from raflora.worker.trainer.quiet import silence_libraries
 

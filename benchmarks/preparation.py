@@ -24,7 +24,7 @@ from raflora.cli.joining.preview import record_lines
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.split_rule import Use
+from raflora.worker.site_state.split_rule import Use
 from raflora.worker.trainer.data_loading import load_site_data
 from raflora.worker.trainer.measuring.data_preview import preview_site
 from raflora.worker.trainer.measuring.length_survey import survey_lengths

@@ -4,7 +4,7 @@ The names in `__all__` are the public API (docs/how-to/python.md). Everything el
 In a checkout, the subpackages are symlinks to the top-level folders of the repository; a wheel contains the files.
 """
 
-TYPE_CHECKING = False  # avoids importing typing: an import here slows down every interpreter in the environment
+TYPE_CHECKING = False  # importing typing would slow down the start of every command
 if TYPE_CHECKING:
     from raflora.cli.prediction.loading import load
     from raflora.common import errors

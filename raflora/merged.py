@@ -9,8 +9,8 @@ from safetensors.numpy import save
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import Adapter, MixedRankAdapter, slice_adapter
-from raflora.worker.peft_adapters import PeftAdapter, config_of_result, scaling_of
-from raflora.worker.peft_format import to_state, write_files
+from raflora.worker.adapter_files.peft_adapters import PeftAdapter, config_of_result, scaling_of
+from raflora.worker.adapter_files.peft_format import to_state, write_files
 
 
 @dataclass(frozen=True)

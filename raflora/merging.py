@@ -27,7 +27,7 @@ from raflora.coordinator.aggregation.report import Participation, RoundReport, r
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.aggregation.stacking import canonical
 from raflora.merged import MergedAdapter, MergeReport, Partition
-from raflora.worker.peft_adapters import PeftAdapter, adapter_from_state, read_adapter_folder
+from raflora.worker.adapter_files.peft_adapters import PeftAdapter, adapter_from_state, read_adapter_folder
 
 Method: TypeAlias = Literal[
     "raflora",

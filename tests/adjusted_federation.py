@@ -10,8 +10,8 @@ from coordinators import SPEC, NumpyClient, Observer, observing, settings_of
 from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import Adapter, Factors, initial_adapter
 from raflora.v1 import admin_pb2, status_pb2
+from raflora.worker.adapter_files.peft_format import write_peft_folder
 from raflora.worker.agent.messages import Evaluation, Task, TaskKind
-from raflora.worker.peft_format import write_peft_folder
 
 DIVERGES_IN = 2
 SET_IN = 3

@@ -120,7 +120,7 @@ STEP_SIZE_NAME = re.compile(r"(\w+\.)*muon_step|(longest_step|planned_step)\(.*\
 STEP_SIZE_IN = ("common/recipe/*", "worker/trainer/self_test/references.py")  # the latter is an independent check
 
 PEFT_KEY_PREFIX = "base_model." + "model"
-PEFT_KEYS_IN = "worker/peft_format.py"
+PEFT_KEYS_IN = "worker/adapter_files/peft_format.py"
 ENVIRONMENT_IN = "common/settings.py"
 HANDS_ENVIRONMENT_ON = ("common/system/fork_client.py", "common/system/environment.py")  # to a child, as a whole
 CODE_CARRIERS = frozenset({"pickle", "cPickle", "dill", "cloudpickle", "joblib", "marshal", "shelve"})

@@ -9,10 +9,10 @@ from origins import ORIGIN
 from tiny_models import LLAMA_VOCABULARY, random_adapter, save_bpe
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
 
+from raflora.worker.adapter_files.model_record import write_origin
+from raflora.worker.adapter_files.peft_format import write_peft_folder
+from raflora.worker.adapter_files.prompting import PromptFormat
 from raflora.worker.config import ModelConfig
-from raflora.worker.model_record import write_origin
-from raflora.worker.peft_format import write_peft_folder
-from raflora.worker.prompting import PromptFormat
 from raflora.worker.trainer.model.base_model import digest_of_weights
 from raflora.worker.trainer.model.shapes import shapes_of
 from raflora.worker.trainer_protocol import ModelOrder

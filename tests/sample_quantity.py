@@ -15,10 +15,10 @@ from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
 from raflora.cli.support.roles import settings_of
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker import egress
 from raflora.worker.agent.privacy.ledger import trainings_in
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
+from raflora.worker.site_state import egress
 
 CASE = CASES["sequence-classification"]
 MODES = {"plain": (), "secure": ("--secure-aggregation",), "private": ("--epsilon", "8")}

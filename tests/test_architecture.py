@@ -315,7 +315,7 @@ def test_arithmetic_on_the_step_size_is_caught_outside_the_recipe() -> None:
 def test_peft_keys_elsewhere_are_caught_in_f_strings_too() -> None:
     text = f'x = "{rules.PEFT_KEY_PREFIX}.lora_A"\ny = f"{rules.PEFT_KEY_PREFIX}.{{x}}"\n'
     assert [b.line for b in rules.peft_key_breaches([parse("worker/trainer/model/adapter.py", text)])] == [1, 2]
-    assert not _sentences(rules.peft_key_breaches([parse("worker/peft_format.py", text)]))
+    assert not _sentences(rules.peft_key_breaches([parse("worker/adapter_files/peft_format.py", text)]))
 
 
 @pytest.mark.parametrize("line", ["os.environ['X']", "os.getenv('X')", "from os import environ"])

@@ -19,7 +19,7 @@ from raflora.common.reports.data_summary import DataSummary, summary_from
 from raflora.common.reports.preprocessing import Preprocessing, preprocessing_from
 from raflora.common.reports.retention import Retention
 from raflora.common.reports.sums import Sums
-from raflora.worker.prompting import Prompting
+from raflora.worker.adapter_files.prompting import Prompting
 
 LOSS, GENERATION, CHOICE = METHODS = ("loss", "generation", "choice")  # evaluation methods
 EXACT, LAST_NUMBER = MATCHES = ("exact", "last-number")  # how a generated answer is compared with the reference

@@ -13,7 +13,7 @@ from raflora.worker.data.records.labels import LabelColumn
 from raflora.worker.data.source import Source
 from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError
-from raflora.worker.split_rule import read_rule
+from raflora.worker.site_state.split_rule import read_rule
 from raflora.worker.trainer.legacy_labels import read_with_legacy_labels
 
 _TASKS = ("sequence-classification", "image-classification", "feature-classification")

@@ -26,13 +26,13 @@ from raflora.worker.config import HUB_IDS, DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.columns.alignment import aligned
 from raflora.worker.data.loading import columns_of, sources_of
 from raflora.worker.data.source import Layout, Source
+from raflora.worker.device.hardware import UNTESTED_KINDS, GpuSystem, install_advice, l4t_release
 from raflora.worker.distributed.accelerate_file import apply_launch_options
 from raflora.worker.distributed.launch import check_launch
-from raflora.worker.hardware import UNTESTED_KINDS, GpuSystem, install_advice, l4t_release
 from raflora.worker.readers.folders import is_pattern
 from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of
 from raflora.worker.readers.rows import DataError
-from raflora.worker.split_rule import read_rule
+from raflora.worker.site_state.split_rule import read_rule
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 
 WORKER_PACKAGES = ("torch", "transformers", "peft")

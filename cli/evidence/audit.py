@@ -41,7 +41,8 @@ from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.disclosure import SHARED_NOISE
 from raflora.common.transport.connection import reach
 from raflora.v1 import admin_pb2, admin_pb2_grpc
-from raflora.worker import egress
+from raflora.worker.adapter_files.layer_names import renamed, text_only_name
+from raflora.worker.adapter_files.peft_format import WEIGHTS_FILE, read_peft_folder
 from raflora.worker.agent.identifier_results import record_identifier_test, record_verdict
 from raflora.worker.agent.local_audit import Audit, Export, Order, measure_at_site
 from raflora.worker.agent.personalization.history import TrainingHistory, read_history, with_opt_outs_of
@@ -54,11 +55,10 @@ from raflora.worker.agent.stored_texts import EXPOSED_FILE, RECITED_FILE, deleti
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.agent.transport.downloads import SLICES, file_of
 from raflora.worker.config import DEFAULT_CLASSIFIER, WorkerConfig
-from raflora.worker.layer_names import renamed, text_only_name
-from raflora.worker.leakage_scores import Measurements, score_of
-from raflora.worker.peft_format import WEIGHTS_FILE, read_peft_folder
-from raflora.worker.recitation import Recitation, counted, missing_records
-from raflora.worker.split_rule import OWN_MODEL
+from raflora.worker.site_state import egress
+from raflora.worker.site_state.leakage_scores import Measurements, score_of
+from raflora.worker.site_state.recitation import Recitation, counted, missing_records
+from raflora.worker.site_state.split_rule import OWN_MODEL
 from raflora.worker.trainer_protocol import Detectors
 
 _NO_SITE = "no site sent histograms, which needs policy.may_send_leakage and no privacy budget; see `raflora clients`"

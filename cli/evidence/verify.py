@@ -19,8 +19,8 @@ from raflora.cli.watching.rounds import list_rounds
 from raflora.common.auth.chained_log import Line, lines_of
 from raflora.common.errors import ConfigError
 from raflora.v1 import status_pb2
-from raflora.worker import egress
 from raflora.worker.agent.auth.certificates import identity_in
+from raflora.worker.site_state import egress
 
 _MAX_SHOWN = 10  # problems
 _ABOUT_NEW_KEYS = (

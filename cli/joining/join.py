@@ -69,13 +69,13 @@ from raflora.worker.data.columns.detection import DetectedColumns, detect_column
 from raflora.worker.data.loading import columns_of, sources_of
 from raflora.worker.data.records.conversations import TEXT
 from raflora.worker.data.records.targets import TargetReader, target_reader
-from raflora.worker.egress import has_sent_results
-from raflora.worker.hardware import has_gpu_device
+from raflora.worker.device.hardware import has_gpu_device
 from raflora.worker.readers.decoding import as_json
 from raflora.worker.readers.reading import FILE_KINDS, kind_of
 from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.split_rule import (
+from raflora.worker.site_state.egress import has_sent_results
+from raflora.worker.site_state.split_rule import (
     PENDING_FOLDER,
     PREPARED_LOCK,
     adopt_pending,

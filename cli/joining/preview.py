@@ -67,11 +67,11 @@ from raflora.worker.data.loading import columns_of, sources_of
 from raflora.worker.data.progress import progress_log, with_progress
 from raflora.worker.data.source import Layout, Source
 from raflora.worker.deidentification.private_folder import SITE_PAGE_FILE
-from raflora.worker.egress import has_sent_results
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.readers.spool import spooled
-from raflora.worker.split_rule import read_rule
+from raflora.worker.site_state.egress import has_sent_results
+from raflora.worker.site_state.split_rule import read_rule
 from raflora.worker.trainer_protocol import Preview, Previewed
 
 NOT_COUNTED = "not counted"

@@ -20,12 +20,12 @@ from raflora.cli.support.errors import Failed
 from raflora.common.errors import Unavailable
 from raflora.common.transport.connection import reach
 from raflora.v1 import status_pb2, status_pb2_grpc
+from raflora.worker.adapter_files.model_record import RECORD_FILE
 from raflora.worker.agent.personalization.gain import Gain
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.agent.personalization.pipeline import last_gain
 from raflora.worker.agent.supervision.supervisor import SCRIPT_ENDS_SECONDS
 from raflora.worker.config import CUSTOM
-from raflora.worker.model_record import RECORD_FILE
 
 LISTEN_SECONDS = 60.0  # for the coordinator to start accepting calls
 JOIN_SECONDS = 300.0  # between two joins; covers loading torch and the model on a slow, busy machine

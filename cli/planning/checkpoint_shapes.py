@@ -29,7 +29,13 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.target_range import output_names
 from raflora.common.tasks import first_with_model_of, task_spec
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker.layer_names import is_bypassed, is_in_language_model, is_in_projector, loaded_name, outside_towers
+from raflora.worker.adapter_files.layer_names import (
+    is_bypassed,
+    is_in_language_model,
+    is_in_projector,
+    loaded_name,
+    outside_towers,
+)
 
 # config.json determines the matrices of these families, which helps with a gated or quantized checkpoint.
 _LIKE_LLAMA = families_in("gemma gemma2 gemma3_text llama mistral qwen2 qwen3 smollm3")

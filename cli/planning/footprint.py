@@ -12,8 +12,8 @@ from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import AdapterSpec, count_parameters
 from raflora.common.lora.core_matrix import update_spec
 from raflora.common.modes import TrainedParts
-from raflora.worker.hardware import HOST_RESERVE_BYTES
-from raflora.worker.offloading import OffloadedParts
+from raflora.worker.device.hardware import HOST_RESERVE_BYTES
+from raflora.worker.device.offloading import OffloadedParts
 
 FLOAT32_BYTES = 4  # per trained parameter: factors, gradients and both Adam moments are float32
 ADAM_MOMENTS = 2

@@ -8,7 +8,7 @@ from raflora.cli.planning.footprint import FRAMEWORK_BYTES, Footprint
 from raflora.common.text.formatting import human_bytes
 from raflora.worker.agent.profiling.choice import MemorySetting, Trial, best_setting, next_setting
 from raflora.worker.agent.profiling.proposal import default_levels
-from raflora.worker.offloading import cost_of
+from raflora.worker.device.offloading import cost_of
 
 # The time of a step at each level of offloading, as far as the order of the choices needs it. The probe measures it.
 _ASSUMED_SECONDS = {"optimizer": 1.5, "blocks": 3.0}

@@ -52,7 +52,7 @@ from raflora.coordinator.manifest import trained_parts_of, uses_adapter_muon
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.profiling.choice import quantizations_for, settings_by_cost
 from raflora.worker.config import ModelConfig, PrivacyPolicy, WorkerConfig
-from raflora.worker.offloading import offloads_for
+from raflora.worker.device.offloading import offloads_for
 
 _MAX_LENGTH = 256  # the worker's default
 _GIVE_SHAPES = "set adapter.spec to a file from `raflora spec`, or pass --model FOLDER_OR_ID (no weights are read)"

@@ -37,9 +37,9 @@ from raflora.worker.agent.profiling.proposal import (
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import WorkerConfig
+from raflora.worker.device.offloading import SHARED_MEMORY, offloads_for
 from raflora.worker.distributed.accelerate_file import apply_launch_options
 from raflora.worker.distributed.options import LaunchOptions
-from raflora.worker.offloading import SHARED_MEMORY, offloads_for
 from raflora.worker.trainer_protocol import DryRun, DryRunDone, ModelOrder
 
 MIN_STEPS = 3  # including two warm-up steps

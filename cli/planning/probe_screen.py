@@ -28,7 +28,7 @@ from raflora.worker.agent.profiling.measurement import (
 )
 from raflora.worker.agent.profiling.proposal import SearchResult, SearchSpace
 from raflora.worker.config import WorkerConfig
-from raflora.worker.offloading import cost_of
+from raflora.worker.device.offloading import cost_of
 from raflora.worker.trainer_protocol import DryRunDone, ProgressMade
 
 

@@ -21,6 +21,7 @@ from raflora.cli.support.site_model import adapter_in, settings_behind
 from raflora.common.errors import ConfigError
 from raflora.common.system.memory import paused_collection
 from raflora.common.tasks import IMAGE_TEXT, Input, Target, task_spec
+from raflora.worker.adapter_files.model_record import RECORD_FILE
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.config import CUSTOM, DataConfig, ModelConfig
 from raflora.worker.data.columns.checks import CAUSAL_LM, Table, setting
@@ -37,10 +38,9 @@ from raflora.worker.data.columns.unread import review
 from raflora.worker.data.loading import columns_of
 from raflora.worker.data.records.conversations import side_columns_read
 from raflora.worker.data.source import source_to_predict
-from raflora.worker.model_record import RECORD_FILE
 from raflora.worker.readers.reading import FILE_KINDS, kind_of
 from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
-from raflora.worker.split_rule import read_rule
+from raflora.worker.site_state.split_rule import read_rule
 
 if TYPE_CHECKING:
     from raflora.worker.prediction.predictor import Inference, Predictor

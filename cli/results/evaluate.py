@@ -24,8 +24,8 @@ from raflora.cli.support.site_model import adapter_in
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably
 from raflora.common.tasks import task_spec
-from raflora.worker.model_record import RECORD_FILE
-from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE
+from raflora.worker.adapter_files.model_record import RECORD_FILE
+from raflora.worker.adapter_files.peft_format import CONFIG_FILE, WEIGHTS_FILE
 
 if TYPE_CHECKING:
     from raflora.worker.trainer.measuring.benchmarks import Benchmark, Score

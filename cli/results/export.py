@@ -76,13 +76,9 @@ from raflora.common.tasks import task_spec
 from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
-from raflora.worker.agent.personalization.site_model import site_model
-from raflora.worker.config import ModelConfig, WorkerConfig
-from raflora.worker.data.loading import read_first
-from raflora.worker.data.records.conversations import PROMPT_RESPONSE, TEXT, format_of, is_chat
-from raflora.worker.layer_names import published_name, renamed
-from raflora.worker.model_record import RECORD_FILE, write_origin
-from raflora.worker.peft_format import (
+from raflora.worker.adapter_files.layer_names import published_name, renamed
+from raflora.worker.adapter_files.model_record import RECORD_FILE, write_origin
+from raflora.worker.adapter_files.peft_format import (
     CHAT_TEMPLATE_FILE,
     CONFIG_FILE,
     WEIGHTS_FILE,
@@ -90,7 +86,11 @@ from raflora.worker.peft_format import (
     read_peft_folder,
     write_peft_folder,
 )
-from raflora.worker.prompting import PromptFormat
+from raflora.worker.adapter_files.prompting import PromptFormat
+from raflora.worker.agent.personalization.site_model import site_model
+from raflora.worker.config import ModelConfig, WorkerConfig
+from raflora.worker.data.loading import read_first
+from raflora.worker.data.records.conversations import PROMPT_RESPONSE, TEXT, format_of, is_chat
 from raflora.worker.readers.rows import DataError
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from raflora.cli.setup.model_files import MetadataUnavailable, read_tensor_names
 from raflora.cli.support.formatting import named, plain
 from raflora.common.errors import RafloraError
 from raflora.common.tasks import CUSTOM, task_spec
+from raflora.worker.adapter_files.layer_names import are_multimodal, loaded_name, published_name
 from raflora.worker.config import ModelConfig
-from raflora.worker.layer_names import are_multimodal, loaded_name, published_name
 from raflora.worker.trainer_protocol import ModelOrder
 
 

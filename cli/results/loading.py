@@ -10,8 +10,8 @@ from raflora.cli.results.preprocessing import encoding_lines, processor_options
 from raflora.cli.support.formatting import plain
 from raflora.common.lora.target_range import output_names
 from raflora.common.tasks import SEQ2SEQ, WHISPER_TOKENS, Input, Target, task_spec
-from raflora.worker.layer_names import MULTIMODAL_CLASS, are_multimodal
-from raflora.worker.peft_format import CHAT_TEMPLATE_FILE
+from raflora.worker.adapter_files.layer_names import MULTIMODAL_CLASS, are_multimodal
+from raflora.worker.adapter_files.peft_format import CHAT_TEMPLATE_FILE
 
 _NAMESPACED_ID = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)  # USER/NAME, the form of nearly every Hub model ID
 FEATURES = "feature-classification"

@@ -25,8 +25,8 @@ from raflora.common.reports.report import Estimate
 from raflora.common.reports.retention import Retention
 from raflora.common.version import software_version
 from raflora.v1 import federation_pb2, status_pb2
-from raflora.worker.model_record import RECORD_FILE, ModelRecord
-from raflora.worker.peft_format import public_name
+from raflora.worker.adapter_files.model_record import RECORD_FILE, ModelRecord
+from raflora.worker.adapter_files.peft_format import public_name
 
 if TYPE_CHECKING:
     from raflora.coordinator.global_adapter.publishing import PublishedAdapter

@@ -9,8 +9,8 @@ from raflora.cli.results.origin import Origin
 from raflora.cli.support.formatting import plain
 from raflora.common.reports.preprocessing import PLAIN_TEXT, TEMPLATE, UNKNOWN_PARTS, Preprocessing, parts_in_words
 from raflora.common.tasks import SEQ2SEQ, Input, Target, task_spec, whisper_suppression
-from raflora.worker.peft_format import write_chat_template
-from raflora.worker.prompting import PromptFormat
+from raflora.worker.adapter_files.peft_format import write_chat_template
+from raflora.worker.adapter_files.prompting import PromptFormat
 
 _WITH_CONTEXT = "  # put a context after the prompt and an empty line"
 _QUESTION = "RafloraQuestion"

@@ -20,13 +20,13 @@ from raflora.cli.support.site_model import current_settings
 from raflora.common.reports.leakage import Verdict
 from raflora.common.system.digests import digest_of_file
 from raflora.common.tasks import task_spec
+from raflora.worker.adapter_files.model_record import RECORD_FILE
+from raflora.worker.adapter_files.peft_format import WEIGHTS_FILE
 from raflora.worker.agent.auth.identity import has_had_worker
 from raflora.worker.agent.identifier_results import failed_tests, has_passed, identifier_test_lines
 from raflora.worker.agent.personalization.data_digest import OPT_OUTS
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.agent.personalization.site_model import SiteModel, global_copy, predates_opt_outs, site_model
-from raflora.worker.model_record import RECORD_FILE
-from raflora.worker.peft_format import WEIGHTS_FILE
 
 Risk = Literal["leakage", "withdrawn", "no-budget", "untested"]
 Accept = Annotated[

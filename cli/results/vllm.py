@@ -17,8 +17,8 @@ from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.reports.preprocessing import fill_template
 from raflora.common.tasks import task_spec
-from raflora.worker.peft_format import CHAT_TEMPLATE_FILE
-from raflora.worker.prompting import DEFAULT_NEW_TOKENS, PromptFormat
+from raflora.worker.adapter_files.peft_format import CHAT_TEMPLATE_FILE
+from raflora.worker.adapter_files.prompting import DEFAULT_NEW_TOKENS, PromptFormat
 
 ACCEPTED_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)  # values of --max-lora-rank; newer versions also accept 1
 LANGUAGE_MODEL = "causal-lm"

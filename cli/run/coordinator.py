@@ -34,8 +34,8 @@ from raflora.coordinator.servicers.handshake import sent_by_sites
 from raflora.coordinator.stores.backup import JOURNAL_FILE
 from raflora.coordinator.stores.database import sqlite_file
 from raflora.coordinator.stores.leader_lock import wait_for_server
-from raflora.worker.model_record import RECORD_FILE, record_in, write_origin
-from raflora.worker.peft_format import WEIGHTS_FILE, write_peft_folder
+from raflora.worker.adapter_files.model_record import RECORD_FILE, record_in, write_origin
+from raflora.worker.adapter_files.peft_format import WEIGHTS_FILE, write_peft_folder
 
 if TYPE_CHECKING:
     from raflora.coordinator.global_adapter.publishing import PublishedAdapter

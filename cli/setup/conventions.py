@@ -12,7 +12,7 @@ from raflora.cli.support.libraries import load_libraries
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.reports.preprocessing import MAX_CHAT_TEMPLATE_CHARACTERS
 from raflora.common.text.languages import LANGUAGE_CODE
-from raflora.worker.peft_format import CONFIG_FILE, chat_template_in
+from raflora.worker.adapter_files.peft_format import CONFIG_FILE, chat_template_in
 
 _TOKENIZER = "tokenizer_config.json"
 # The tokenizers that mark each text with its language, and the usual ones of the families that have them.

@@ -51,7 +51,7 @@ from raflora.coordinator.identity import authority as certificates
 from raflora.coordinator.identity.authority import new_authority
 from raflora.coordinator.settings_checks import NO_PARTIAL_SUMS
 from raflora.coordinator.stores.object_store.owner import OWNER_FILE, owner_of
-from raflora.worker.model_record import RECORD_FILE
+from raflora.worker.adapter_files.model_record import RECORD_FILE
 
 _LOCAL_NAMES = ("localhost", "127.0.0.1")
 _PRIVATE = 0o600

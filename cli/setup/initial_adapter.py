@@ -21,10 +21,10 @@ from raflora.common.tasks import task_spec
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.global_adapter.warm_start import GivenAdapter, check_base_name, warm_adapter
 from raflora.coordinator.manifest import Manifest, WarmStart
+from raflora.worker.adapter_files.model_record import RECORD_FILE
+from raflora.worker.adapter_files.peft_adapters import read_adapter_folder
+from raflora.worker.adapter_files.peft_format import CONFIG_FILE, WEIGHTS_FILE
 from raflora.worker.config import CUSTOM, ModelConfig
-from raflora.worker.model_record import RECORD_FILE
-from raflora.worker.peft_adapters import read_adapter_folder
-from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE
 from raflora.worker.trainer_protocol import ModelOrder
 
 _PEFT_TASKS = {"CAUSAL_LM": "causal-lm", "SEQ_CLS": "sequence-classification", "TOKEN_CLS": "token-classification"}

@@ -11,7 +11,7 @@ from statistics import median_low
 
 from raflora.cli.setup.model_files import ModelMetadata
 from raflora.cli.setup.model_heads import families_in
-from raflora.worker.layer_names import LANGUAGE_MODEL
+from raflora.worker.adapter_files.layer_names import LANGUAGE_MODEL
 
 ALL_LINEAR = ("all-linear",)
 _WIDE_ENOUGH = 64  # a layer of this width is always adapted

@@ -12,8 +12,8 @@ from raflora.cli.support.site_model import current_settings, settings_behind
 from raflora.common.errors import ConfigError
 from raflora.common.settings_paths import after_move
 from raflora.common.system.durable import write_durably
-from raflora.worker.model_record import ModelRecord
-from raflora.worker.peft_format import CONFIG_FILE
+from raflora.worker.adapter_files.model_record import ModelRecord
+from raflora.worker.adapter_files.peft_format import CONFIG_FILE
 
 _NOTE_FILE = "base-model.json"  # in a federation's folder, whose settings name no path because the sites see them
 _NEAR = 3  # parent folders, as from FEDERATION/adapter/best to the one that holds FEDERATION

@@ -9,12 +9,12 @@ from raflora.cli.results.origin import BEST_FOLDER, read_origin
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.site_settings import settings_for
 from raflora.common.errors import ConfigError
+from raflora.worker.adapter_files.model_record import RECORD_FILE
 from raflora.worker.agent.auth.identity import has_had_worker
 from raflora.worker.agent.personalization.export import HOME
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.agent.personalization.site_model import changes_since, site_model, sources_in
 from raflora.worker.config import WorkerConfig
-from raflora.worker.model_record import RECORD_FILE
 
 
 def adapter_in(folder: Path) -> Path:

@@ -31,7 +31,7 @@ from raflora.simulation.executors.resources import ExperimentPaths, ResourceCach
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import RunRow
 from raflora.simulation.schedule import RunPlan
-from raflora.worker.hardware import has_gpu_device
+from raflora.worker.device.hardware import has_gpu_device
 
 POLL_SECONDS = 0.5  # how long one poll waits for an event
 LOAD_SECONDS = 180.0  # timeout for importing torch on a busy machine

@@ -31,7 +31,7 @@ from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.transitions.due import due
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
-from raflora.worker.egress import REPORT
+from raflora.worker.site_state.egress import REPORT
 
 FEDERATION = "kills"
 KEEP_ROUNDS = 2

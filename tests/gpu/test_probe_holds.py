@@ -18,7 +18,7 @@ from raflora.common.recipe.versions import WITH_ADAPTER_MUON  # noqa: E402
 from raflora.worker.agent.profiling.measurement import Attempt  # noqa: E402
 from raflora.worker.agent.profiling.proposal import CannotMeasure, SearchSpace, propose  # noqa: E402
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig  # noqa: E402
-from raflora.worker.offloading import OFFLOADS  # noqa: E402
+from raflora.worker.device.offloading import OFFLOADS  # noqa: E402
 from raflora.worker.trainer.dry_run import measure, put_adapter  # noqa: E402
 from raflora.worker.trainer.model import adapter  # noqa: E402
 from raflora.worker.trainer.model.adapter import load_model  # noqa: E402

@@ -20,11 +20,11 @@ from raflora.cli.main import main
 from raflora.cli.support.formatting import plain_lines
 from raflora.common.reports.preprocessing import CHAT, Preprocessing
 from raflora.v1 import status_pb2
+from raflora.worker.adapter_files.prompting import PromptFormat
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
 from raflora.worker.prediction.chat import TextStream
 from raflora.worker.prediction.rendering import prompt_renderer
-from raflora.worker.prompting import PromptFormat
 from raflora.worker.trainer.tasks.language.replies import AnswerReader
 
 pytestmark = pytest.mark.torch

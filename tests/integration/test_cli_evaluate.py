@@ -19,9 +19,9 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
 from raflora.cli.main import main
 from raflora.common.lora.adapter import Adapter, initial_adapter
+from raflora.worker.adapter_files.model_record import RECORD_FILE, write_origin
+from raflora.worker.adapter_files.peft_format import CONFIG_FILE, WEIGHTS_FILE, write_peft_folder
 from raflora.worker.config import ModelConfig
-from raflora.worker.model_record import RECORD_FILE, write_origin
-from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE, write_peft_folder
 from raflora.worker.trainer.measuring.benchmarks import Benchmark, _model_of
 from raflora.worker.trainer.measuring.generation import PromptedAnswer, log_likelihoods
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter
@@ -57,8 +57,8 @@ metric_list:
 # Runs several commands in one subprocess, so that lm-eval and torch are imported once.
 _DRIVER = """
 import contextlib, io, json, sys
-from raflora.worker.model_record import RECORD_FILE
-from raflora.worker.model_record import write_origin
+from raflora.worker.adapter_files.model_record import RECORD_FILE
+from raflora.worker.adapter_files.model_record import write_origin
 from raflora.cli.main import main
 told = []
 for arguments in json.loads(sys.argv[1]):

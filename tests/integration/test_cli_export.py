@@ -21,7 +21,7 @@ from raflora.common.errors import NothingPublished, WrongRank
 from raflora.common.lora.codec import WireDtype, digest_of, encode
 from raflora.common.reports.leakage import ATTACKS, counts_by_score, leakage_vector
 from raflora.v1 import status_pb2
-from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE
+from raflora.worker.adapter_files.peft_format import CONFIG_FILE, WEIGHTS_FILE
 
 
 @pytest.fixture

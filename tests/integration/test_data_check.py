@@ -19,7 +19,7 @@ from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.text.disclosure import SMALL_SITE
 from raflora.worker.config import WorkerConfig
-from raflora.worker.split_rule import (
+from raflora.worker.site_state.split_rule import (
     PREPARED_FOLDER,
 )
 

@@ -21,11 +21,11 @@ from raflora.cli.main import main
 from raflora.cli.results.origin import read_origin
 from raflora.cli.support.roles import settings_of
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker import egress
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.privacy.spending import check_budget_is_kept
 from raflora.worker.agent.run import work
 from raflora.worker.config import SitePolicy, WorkerConfig
+from raflora.worker.site_state import egress
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]

@@ -26,8 +26,8 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from raflora.cli.main import main
 from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.adapter import Adapter, Factors
+from raflora.worker.adapter_files.peft_format import CONFIG_FILE, WEIGHTS_FILE, write_peft_folder
 from raflora.worker.config import ModelConfig
-from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE, write_peft_folder
 from raflora.worker.trainer.model import merge
 from raflora.worker.trainer.model.base_model import digest_of_weights
 from raflora.worker.trainer.tasks.task import ModelError

@@ -24,10 +24,10 @@ from transformers.models.qwen2.tokenization_qwen2 import PRETOKENIZE_REGEX
 
 from raflora.cli.main import main
 from raflora.common.reports.preprocessing import Preprocessing
+from raflora.worker.adapter_files.peft_format import read_peft_folder
 from raflora.worker.config import ModelConfig
 from raflora.worker.data.records.conversations import Conversation
 from raflora.worker.data.records.turns import read_turns
-from raflora.worker.peft_format import read_peft_folder
 from raflora.worker.trainer.model.base_model import resolve_folder
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 

@@ -16,8 +16,8 @@ from raflora.common.lora.head_statistics import OutputLayer
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.worker.adapter_files.peft_format import read_peft_folder
 from raflora.worker.agent.messages import JoinDetails, RankProfile
-from raflora.worker.peft_format import read_peft_folder
 
 LAYER = OutputLayer("classifier", 3, 16, has_bias=True)  # of SPEC
 

@@ -21,9 +21,9 @@ from raflora.cli.main import main
 from raflora.cli.results.origin import read_origin
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.v1 import status_pb2 as pb
-from raflora.worker import egress
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
+from raflora.worker.site_state import egress
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 Record = Mapping[str, Any]

@@ -18,9 +18,9 @@ from raflora.cli.run.coordinator import _check_export_dir
 from raflora.common.errors import ConfigError
 from raflora.common.reports.leakage import Verdict
 from raflora.common.system.digests import digest_of_file
+from raflora.worker.adapter_files.model_record import write_origin
+from raflora.worker.adapter_files.peft_format import WEIGHTS_FILE, read_peft_folder
 from raflora.worker.agent.identifier_results import record_verdict
-from raflora.worker.model_record import write_origin
-from raflora.worker.peft_format import WEIGHTS_FILE, read_peft_folder
 
 pytestmark = pytest.mark.search
 

@@ -18,10 +18,10 @@ from raflora.cli.main import main
 from raflora.cli.support.roles import settings_of
 from raflora.common.reports.retention import WARNING
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker import egress
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
 from raflora.worker.scoring.general_questions import QUESTIONS
+from raflora.worker.site_state import egress
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 SETTINGS = ("rounds.num_rounds=1", "adapter.global_rank=8", "evaluation.scored_answers=0")

@@ -13,10 +13,10 @@ from tiny_models import LLAMA_ORDER, SIDES, VIT_ORDER
 
 from raflora.simulation.presets import preset_settings
 from raflora.v1 import status_pb2
+from raflora.worker.adapter_files.model_record import record_in
 from raflora.worker.agent.run import work
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import CoordinatorAddress, LaunchConfig
-from raflora.worker.model_record import record_in
 
 pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -35,11 +35,11 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import admin_pb2
 from raflora.v1 import federation_pb2 as pb
-from raflora.worker import egress
 from raflora.worker.agent.messages import JoinDetails, Outcome, RankProfile, Task, TaskKind
 from raflora.worker.agent.privacy.report import report_on
 from raflora.worker.agent.run import work
 from raflora.worker.config import PrivacyPolicy, SitePolicy
+from raflora.worker.site_state import egress
 
 pytestmark = pytest.mark.search
 

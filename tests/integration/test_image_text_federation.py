@@ -17,9 +17,9 @@ from raflora.cli.results.origin import read_origin
 from raflora.cli.support.roles import settings_of
 from raflora.common.tasks import IMAGE_TEXT
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.worker.adapter_files.peft_format import read_peft_folder
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
-from raflora.worker.peft_format import read_peft_folder
 
 pytestmark = [pytest.mark.search, pytest.mark.nightly, pytest.mark.torch]
 RANKS = {"a": 2, "b": 8, "texts": 4}

@@ -24,12 +24,12 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.local_pass import SimulatedSite
-from raflora.worker import egress
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.agent.personalization.local_pass.plan import plan_for, untrained
 from raflora.worker.agent.positions import read_positions
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
+from raflora.worker.site_state import egress
 from raflora.worker.trainer.data_loading import load_site_data
 from raflora.worker.trainer.measuring.held_out import divided
 from raflora.worker.trainer.model.adapter import load_model

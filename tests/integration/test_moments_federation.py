@@ -23,11 +23,11 @@ from raflora.cli.support.roles import settings_of
 from raflora.common.settings import FAILPOINTS_VARIABLE
 from raflora.common.system.digests import checksum_of_file
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker import egress
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.agent.run import work
 from raflora.worker.agent.secure_aggregation import record
 from raflora.worker.config import WorkerConfig
+from raflora.worker.site_state import egress
 
 pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
 

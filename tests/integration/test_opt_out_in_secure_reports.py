@@ -17,9 +17,9 @@ from raflora.common.settings import TRAINERS_VARIABLE
 from raflora.common.transport.connection import Connection, reach
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import status_pb2
-from raflora.worker import egress
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
+from raflora.worker.site_state import egress
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
 
 pytestmark = [pytest.mark.search, pytest.mark.nightly, pytest.mark.torch]

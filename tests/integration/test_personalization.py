@@ -21,7 +21,7 @@ from raflora.worker.agent.personalization.class_prior import MAX_SHIFT
 from raflora.worker.agent.personalization.on_demand import request_personalization
 from raflora.worker.agent.run import work
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig
-from raflora.worker.egress import read_entries
+from raflora.worker.site_state.egress import read_entries
 
 pytestmark = pytest.mark.search
 

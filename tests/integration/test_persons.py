@@ -17,9 +17,9 @@ from raflora.cli.main import main
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker import egress, split_rule
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
+from raflora.worker.site_state import egress, split_rule
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]

@@ -21,7 +21,6 @@ from raflora.common.privacy import scores
 from raflora.common.tasks import TASKS
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.secure_aggregation import merging
-from raflora.worker import egress
 from raflora.worker.agent.auth.certificates import identity_in, key_in
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.loop import Agent
@@ -29,6 +28,7 @@ from raflora.worker.agent.privacy.ledger import trainings_in
 from raflora.worker.agent.run import work
 from raflora.worker.agent.tasks.runner import TaskRunner
 from raflora.worker.config import WorkerConfig
+from raflora.worker.site_state import egress
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 OPERATOR = ("--identity", "fed/operator")

@@ -16,8 +16,8 @@ from transformers import AutoModelForCausalLM, AutoModelForImageTextToText
 
 import raflora
 from raflora.cli.main import main
+from raflora.worker.adapter_files.peft_format import read_peft_folder
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.peft_format import read_peft_folder
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer_protocol import ModelOrder
 

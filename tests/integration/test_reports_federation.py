@@ -25,10 +25,10 @@ from web_page import web
 from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
 from raflora.v1 import status_pb2 as pb
-from raflora.worker import egress
 from raflora.worker.agent.run import work
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import WorkerConfig
+from raflora.worker.site_state import egress
 from raflora.worker.trainer_protocol import Preview
 
 pytestmark = pytest.mark.search

@@ -25,7 +25,7 @@ from raflora.coordinator.initialization import check_settings
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
-from raflora.worker.egress import read_entries
+from raflora.worker.site_state.egress import read_entries
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 PLAIN = "--no-secure-aggregation"

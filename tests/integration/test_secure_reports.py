@@ -26,11 +26,11 @@ from raflora.coordinator.global_adapter.merging import train_loss_of
 from raflora.coordinator.servicers.reports_view import data_report, metrics_reports
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.watching.warnings import evaluation_warnings
-from raflora.worker import egress
+from raflora.worker.adapter_files.peft_format import read_peft_folder
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.secure_aggregation.report_participant import ReportParticipant
 from raflora.worker.config import PrivacyPolicy, SitePolicy
-from raflora.worker.peft_format import read_peft_folder
+from raflora.worker.site_state import egress
 
 pytestmark = pytest.mark.search
 OWN = SitePolicy(may_send_own_results=True)

@@ -20,11 +20,11 @@ from raflora.cli.joining.shared_noise import check_pinned_keys, is_new_consent, 
 from raflora.common.auth.identity import Role
 from raflora.common.errors import ConfigError
 from raflora.v1 import status_pb2
-from raflora.worker import egress
 from raflora.worker.agent.auth.certificates import certificate_in, identity_in
 from raflora.worker.agent.privacy.ledger import trainings_in
 from raflora.worker.agent.run import work
 from raflora.worker.config import PrivacyPolicy, SitePolicy
+from raflora.worker.site_state import egress
 
 pytestmark = pytest.mark.search
 STRICT = PrivacyPolicy(epsilon=8, shared_noise=True, require_consistency_round=True)

@@ -28,7 +28,7 @@ from raflora.simulation.executors.pool import Device, TrainerLost
 from raflora.simulation.executors.resources import ExperimentPaths
 from raflora.simulation.executors.trainer import Hello, PutBase
 from raflora.simulation.schedule import RunPlan
-from raflora.worker.hardware import has_gpu_device
+from raflora.worker.device.hardware import has_gpu_device
 
 pytestmark = [pytest.mark.torch, pytest.mark.nightly, pytest.mark.timeout(600)]
 

@@ -20,7 +20,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
 from raflora.worker.deidentification.private_folder import read_originals
-from raflora.worker.egress import MASKED, read_entries
+from raflora.worker.site_state.egress import MASKED, read_entries
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 REVISION = "8111cbf4"

@@ -17,9 +17,9 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, Tenso
 from raflora.common.lora.codec import Layout, WireDtype, decode, encode
 from raflora.common.settings import trainer_fork_server
 from raflora.common.system.fork_server import via_fork_server
-from raflora.worker import egress
 from raflora.worker.agent.supervision.process import DEFAULT_COMMAND
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.site_state import egress
 from raflora.worker.trainer_protocol import (
     Answer,
     Evaluate,

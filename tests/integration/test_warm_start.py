@@ -25,10 +25,10 @@ from raflora.common.settings import load_settings
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.global_adapter.warm_start import GivenAdapter, warm_adapter
 from raflora.coordinator.manifest import Manifest
+from raflora.worker.adapter_files.peft_format import WEIGHTS_FILE, write_peft_folder
 from raflora.worker.agent.guard import policy
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.config import PrivacyPolicy, SitePolicy
-from raflora.worker.peft_format import WEIGHTS_FILE, write_peft_folder
 
 TOKENS = torch.tensor([[3, 4, 5, 6, 7], [8, 9, 2, 3, 3]])
 LABELS = ",".join(MOODS)

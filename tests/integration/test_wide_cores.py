@@ -9,8 +9,8 @@ from trainer_fork_server import without_torch
 
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.coordinator.manifest import Manifest
-from raflora.worker import egress
 from raflora.worker.agent.run import work
+from raflora.worker.site_state import egress
 
 SETTINGS = {
     "model__task": "causal-lm",

@@ -4,12 +4,12 @@ from contextlib import nullcontext
 
 import pytest
 
-from raflora.worker import egress
 from raflora.worker.agent.guard.agreed_protection import check_agreed_protection, mark_of
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.messages import HandshakeResult, ModelRequest
 from raflora.worker.config import WorkerConfig
+from raflora.worker.site_state import egress
 
 
 def federation(fewest, *, sums_reports=True):

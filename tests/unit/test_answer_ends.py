@@ -16,9 +16,9 @@ from tiny_models import BOS, EOS, FOREIGN_END, FOREIGN_TEMPLATE, LLAMA_ORDER, PL
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raflora.common.lora.adapter import initial_adapter
+from raflora.worker.adapter_files.peft_format import write_peft_folder
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import LocalData, load_data
-from raflora.worker.peft_format import write_peft_folder
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, evaluate_by
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.model.merge import MergeRequest, merge, named_answer_ends

@@ -20,7 +20,7 @@ from raflora.worker.deidentification import run
 from raflora.worker.deidentification.classifier import TokenClassifier
 from raflora.worker.deidentification.input_records import open_input
 from raflora.worker.deidentification.private_folder import read_originals
-from raflora.worker.split_rule import Use
+from raflora.worker.site_state.split_rule import Use
 
 pytestmark = pytest.mark.torch
 PRIVATE = Path("clean.jsonl.private")

@@ -10,8 +10,8 @@ import pytest
 import torch
 from tiny_models import BERT_ORDER, LLAMA_ORDER, MOODS, save_bert, tiny_llama
 
+from raflora.worker.adapter_files.peft_format import CONFIG_FILE
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.tasks.task import ModelError

@@ -15,15 +15,15 @@ from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_data
 from raflora.cli.prediction.loading import read_export
 from raflora.cli.results.origin import Origin
+from raflora.worker.adapter_files.model_record import write_origin
 from raflora.worker.agent.personalization import history
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.loading import load_data, sources_of
 from raflora.worker.data.source import Source
-from raflora.worker.model_record import write_origin
 from raflora.worker.prediction.records import rows_in
 from raflora.worker.readers.rows import DataError
 from raflora.worker.readers.source_digest import content_digest
-from raflora.worker.split_rule import read_rule
+from raflora.worker.site_state.split_rule import read_rule
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel
 from raflora.worker.trainer_protocol import Load
 

@@ -13,13 +13,13 @@ from pydicom.data import get_testdata_file
 from raflora.cli.prediction.loading import read_export
 from raflora.cli.results.origin import Origin
 from raflora.common.reports.preprocessing import Preprocessing
+from raflora.worker.adapter_files.model_record import write_origin
 from raflora.worker.config import DataConfig
 from raflora.worker.data.images.class_folders import is_image
 from raflora.worker.data.images.levels import Range
 from raflora.worker.data.images.reading import check_image, levels_in, read_image
 from raflora.worker.data.images.sets import SharedIntensityRange
 from raflora.worker.data.loading import read_source
-from raflora.worker.model_record import write_origin
 from raflora.worker.prediction.records import rows_in
 from raflora.worker.readers.rows import DataError
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raflora.worker.egress import REPORT, EgressEntry, record
+from raflora.worker.site_state.egress import REPORT, EgressEntry, record
 
 UPDATE = EgressEntry(
     kind="update",

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from raflora.worker import egress
 from raflora.worker.agent.privacy.ledger import LedgerDamaged, trainings_in
+from raflora.worker.site_state import egress
 
 TIME = "2026-01-01T00:00:00+00:00"
 UPDATE = egress.EgressEntry("update", round=2, digest="a" * 64, metrics={"attempt": 1}, words=egress.PRIVATE)

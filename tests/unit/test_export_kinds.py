@@ -29,9 +29,15 @@ from raflora.cli.support.errors import Failed
 from raflora.common.errors import AdapterMismatch, ConfigError
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker.model_record import write_origin
-from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE, lora_alpha_of, read_peft_folder, write_peft_folder
-from raflora.worker.prompting import PromptFormat
+from raflora.worker.adapter_files.model_record import write_origin
+from raflora.worker.adapter_files.peft_format import (
+    CONFIG_FILE,
+    WEIGHTS_FILE,
+    lora_alpha_of,
+    read_peft_folder,
+    write_peft_folder,
+)
+from raflora.worker.adapter_files.prompting import PromptFormat
 
 ADAPTER = Adapter(
     {"q_proj": Factors(np.array([[1.0, 2.0], [3.0, 4.0]], np.float32), np.array([[5.0, 6.0]], np.float32))},

@@ -13,7 +13,7 @@ from raflora.worker.data.site.splitting import SiteHistory
 from raflora.worker.data.site.stable_split import hold_out
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.scoring.known_answers import KnownAnswer, read_questions
-from raflora.worker.split_rule import SplitRule
+from raflora.worker.site_state.split_rule import SplitRule
 from raflora.worker.trainer_protocol import Load, ModelOrder
 
 TEAMS = (("Ely", "badger"), ("Leeds", "heron"), ("Otley", "fox"))

@@ -15,7 +15,7 @@ from tiny_models import LLAMA_ORDER, tiny_llama
 
 from raflora.worker.config import ModelConfig
 from raflora.worker.data.loading import LazyExamples
-from raflora.worker.hardware import (
+from raflora.worker.device.hardware import (
     GpuSystem,
     automatic_dtype,
     available_bytes_in,
@@ -91,7 +91,7 @@ def test_an_apple_or_intel_gpu_can_be_chosen_and_must_exist(device: str) -> None
 
 
 def test_a_gpu_that_is_unusable_or_untested_gets_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raflora.worker.hardware._GPU_DEVICES", (str(tmp_path),))
+    monkeypatch.setattr("raflora.worker.device.hardware._GPU_DEVICES", (str(tmp_path),))
     with capture_logs() as log:
         for wanted, device in (("cpu", "cpu"), ("auto", "cuda"), ("auto", "cpu"), ("auto", "mps")):
             warn_about_device(wanted, torch.device(device))

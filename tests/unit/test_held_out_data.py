@@ -13,7 +13,7 @@ from raflora.cli.prediction.loading import data_settings
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.loading import columns_of, sources_of
 from raflora.worker.readers.rows import DataError
-from raflora.worker.split_rule import read_rule
+from raflora.worker.site_state.split_rule import read_rule
 
 
 def write(folder, names):

@@ -15,7 +15,7 @@ from raflora.worker.config import DataConfig
 from raflora.worker.data.loading import LocalData, load_data
 from raflora.worker.data.site.splitting import SiteHistory
 from raflora.worker.readers.rows import DataError
-from raflora.worker.split_rule import SplitMethod, SplitRule
+from raflora.worker.site_state.split_rule import SplitMethod, SplitRule
 from raflora.worker.trainer.tasks.classification import ImageClassification, SequenceClassification
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel
 from raflora.worker.trainer.tasks.task import Preparation

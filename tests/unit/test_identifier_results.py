@@ -12,7 +12,7 @@ from raflora.worker.agent.identifier_results import (
     identifier_test_lines,
     record_identifier_test,
 )
-from raflora.worker.recitation import Recitation, Recited, Standing
+from raflora.worker.site_state.recitation import Recitation, Recited, Standing
 
 DIGEST = "0" * 64
 CLEAN = Recitation(num_tested=3)

@@ -20,7 +20,7 @@ from raflora.worker.data.site.opt_outs import without_opt_outs
 from raflora.worker.data.site.record_keys import keyed_rows
 from raflora.worker.data.site.stable_split import hold_out
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.split_rule import SplitRule
+from raflora.worker.site_state.split_rule import SplitRule
 
 pytestmark = pytest.mark.torch
 WHAT = {"type": "text", "text": "What?"}

@@ -30,10 +30,10 @@ from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.settings import load_settings
 from raflora.common.tasks import IMAGE_TEXT
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.worker.adapter_files.model_record import write_origin
+from raflora.worker.adapter_files.peft_format import write_peft_folder
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import load_data
-from raflora.worker.model_record import write_origin
-from raflora.worker.peft_format import write_peft_folder
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.dry_run import longest_example

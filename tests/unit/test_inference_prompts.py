@@ -15,9 +15,9 @@ import raflora
 from raflora.cli.main import main
 from raflora.cli.prediction.loading import read_export, with_columns_of
 from raflora.common.reports.preprocessing import Preprocessing
+from raflora.worker.adapter_files.model_record import write_origin
 from raflora.worker.config import DataConfig
 from raflora.worker.data.columns.detection import detect_columns
-from raflora.worker.model_record import write_origin
 from raflora.worker.prediction.answers import AnswerRecords
 from raflora.worker.prediction.rendering import PromptRenderer
 from raflora.worker.readers.rows import DataError, Row

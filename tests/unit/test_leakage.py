@@ -14,9 +14,9 @@ from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.columns.checks import Table
 from raflora.worker.data.columns.detection import usual_settings
 from raflora.worker.data.loading import LocalData, load_data
-from raflora.worker.leakage_scores import Measured, Measurements
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError
+from raflora.worker.site_state.leakage_scores import Measured, Measurements
 from raflora.worker.trainer.measuring.leakage import measure_leakage
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator

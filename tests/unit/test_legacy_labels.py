@@ -10,8 +10,8 @@ from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.classes import check_classes
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.records.labels import LabelColumn
-from raflora.worker.egress import REPORT, EgressEntry, record
 from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.site_state.egress import REPORT, EgressEntry, record
 from raflora.worker.trainer.legacy_labels import read_with_legacy_labels
 
 

@@ -26,10 +26,10 @@ from raflora.common.reports.protection import ProtectionSummary
 from raflora.common.tasks import whisper_suppression
 from raflora.coordinator.defaults import evaluation_section
 from raflora.coordinator.manifest import WarmStart
+from raflora.worker.adapter_files.model_record import write_origin
 from raflora.worker.agent.personalization import history
 from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
 from raflora.worker.data.columns.detection import detect_columns
-from raflora.worker.model_record import write_origin
 from raflora.worker.prediction.tally import TermTally
 from raflora.worker.prediction.texts import TextRecords, TextWriter
 from raflora.worker.readers.rows import DataError, Row

@@ -20,9 +20,9 @@ from tiny_models import LLAMA_VOCABULARY, PLAN, random_adapter, remainder_above,
 from torch import nn
 
 from raflora.common.lora.adapter import Adapter, initial_adapter, slice_adapter
+from raflora.worker.adapter_files.peft_format import write_peft_folder
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import load_data
-from raflora.worker.peft_format import write_peft_folder
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.model.base_model import digest_of_weights
 from raflora.worker.trainer.tasks.task import ModelError

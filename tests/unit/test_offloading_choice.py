@@ -8,7 +8,7 @@ import pytest
 
 from raflora.worker.agent.profiling.measurement import Attempt
 from raflora.worker.agent.profiling.proposal import CannotMeasure, SearchSpace, propose
-from raflora.worker.offloading import OFFLOADS, SHARED_MEMORY
+from raflora.worker.device.offloading import OFFLOADS, SHARED_MEMORY
 from raflora.worker.trainer_protocol import DryRunDone
 
 SPACE = SearchSpace((8, 16, 64), 8, None, ("none", "4bit", "8bit"), (False, True), 1.0, OFFLOADS)

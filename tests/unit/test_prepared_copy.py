@@ -19,7 +19,7 @@ from raflora.worker.data.arrow_files import ArrowSequence, write_arrow
 from raflora.worker.data.progress import with_progress
 from raflora.worker.readers.rows import ClassName, DataError, Row
 from raflora.worker.readers.spool import spooled
-from raflora.worker.split_rule import PREPARED_FOLDER, USED_FILE, Use
+from raflora.worker.site_state.split_rule import PREPARED_FOLDER, USED_FILE, Use
 from raflora.worker.trainer.data_loading import load_site_data, prepare_data
 from raflora.worker.trainer.measuring.data_preview import preview_site
 from raflora.worker.trainer.model.adapter import load_model

@@ -14,9 +14,9 @@ from raflora.coordinator.federation.state import Profile, State
 from raflora.coordinator.federation.transitions.members import enrolled
 from raflora.coordinator.membership.preprocessing_check import differing_settings, trained_preprocessing
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
+from raflora.worker.adapter_files.prompting import PromptFormat
 from raflora.worker.agent.loop import _join_entry
 from raflora.worker.agent.messages import JoinDetails, RankProfile
-from raflora.worker.prompting import PromptFormat
 from tests.rounds import ADA, after, claims, joins, started, uploads
 
 CHATS = Preprocessing(64, prompt_format=CHAT)

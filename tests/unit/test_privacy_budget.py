@@ -10,7 +10,6 @@ import pytest
 from tiny_models import PLAN
 
 from raflora.common.errors import ConfigError
-from raflora.worker import egress
 from raflora.worker.agent.guard.policy import PolicyRefused, stricter
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.messages import Blob, Progress, Task, TaskKind
@@ -25,6 +24,7 @@ from raflora.worker.agent.privacy.disclosure import (
 from raflora.worker.agent.privacy.ledger import FILE, LedgerDamaged, spend, trainings_in
 from raflora.worker.agent.privacy.report import report_on
 from raflora.worker.config import DataConfig, LaunchConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
+from raflora.worker.site_state import egress
 
 POLICY = PrivacyPolicy(epsilon=8.0, delta=1e-4)
 FIRST = Task(

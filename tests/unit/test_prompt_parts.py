@@ -8,11 +8,11 @@ from raflora.cli.results.origin import Best, Origin
 from raflora.cli.results.preprocessing import lacking_parts_note
 from raflora.common.errors import InvalidRequest
 from raflora.common.reports.preprocessing import CHAT, Preprocessing, check_preprocessing, prevailing
-from raflora.worker import egress
+from raflora.worker.adapter_files.prompting import PromptDefaults, PromptFormat, Prompting
 from raflora.worker.agent.guard.report_offer import preprocessing_to_send
 from raflora.worker.agent.messages import HandshakeResult, ModelRequest
 from raflora.worker.config import WorkerConfig
-from raflora.worker.prompting import PromptDefaults, PromptFormat, Prompting
+from raflora.worker.site_state import egress
 
 HANDSHAKE = HandshakeResult(1, "chats", ModelRequest("tiny", "", "causal-lm", (), ("q",), (), 8, 0), wants_reports=True)
 USED = Preprocessing(prompt_format=CHAT)

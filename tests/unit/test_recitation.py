@@ -22,9 +22,9 @@ from raflora.worker.data.site.splitting import SiteHistory
 from raflora.worker.deidentification.detection import Search
 from raflora.worker.deidentification.phrases import Phrases, key_of
 from raflora.worker.deidentification.targets import Part, mentions_person, targets_in
-from raflora.worker.leakage_scores import Measured, Measurements
 from raflora.worker.readers.reading import read_rows
-from raflora.worker.recitation import Recitation, Recited, Standing
+from raflora.worker.site_state.leakage_scores import Measured, Measurements
+from raflora.worker.site_state.recitation import Recitation, Recited, Standing
 from raflora.worker.trainer.data_loading import records_of
 from raflora.worker.trainer.measuring.identifier_search import Pace, personal_records
 from raflora.worker.trainer.measuring.leakage import measure_leakage

@@ -13,9 +13,9 @@ from tiny_models import LLAMA_ORDER, PLAN, random_adapter, tiny_llama
 
 from raflora.common.lora.adapter import initial_adapter
 from raflora.common.reports.preprocessing import PLAIN_TEXT, TEMPLATE, Preprocessing
+from raflora.worker.adapter_files.prompting import prompt_format_of
 from raflora.worker.config import ModelConfig
 from raflora.worker.data.records.conversations import Instruction
-from raflora.worker.prompting import prompt_format_of
 from raflora.worker.scoring.general_questions import QUESTIONS, mentions_a_question
 from raflora.worker.trainer.checkpoint_files import CheckpointFiles
 from raflora.worker.trainer.checkpoints import Checkpoints

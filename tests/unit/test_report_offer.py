@@ -13,11 +13,11 @@ from raflora.common.reports.counting import count_predictions
 from raflora.common.reports.counts import CountsStatus, encode_counts
 from raflora.common.reports.data_summary import WITHHELD, DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
-from raflora.worker import egress
 from raflora.worker.agent.guard.counts_release import CountsRelease, counting_for, release_of
 from raflora.worker.agent.guard.report_offer import offered_reports, preprocessing_to_send, summary_to_send
 from raflora.worker.agent.messages import HandshakeResult, ModelRequest
 from raflora.worker.config import SitePolicy, WorkerConfig
+from raflora.worker.site_state import egress
 
 MODEL = ModelRequest("tiny", "", "sequence-classification", ("a", "b", "c"), ("query",), ("classifier",), 8, 0)
 HANDSHAKE = HandshakeResult(1, "notes", MODEL, wants_reports=True)

@@ -9,7 +9,6 @@ import pytest
 from raflora.cli.support.multi_worker import _with_shared_ledgers
 from raflora.common.errors import ConfigError
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker import egress
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.messages import Blob, Task, TaskKind
 from raflora.worker.agent.privacy.counts import noised_counts
@@ -25,7 +24,8 @@ from raflora.worker.agent.privacy.ledger import (
 from raflora.worker.agent.privacy.report import report_on
 from raflora.worker.agent.privacy.units import settings_digest
 from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
-from raflora.worker.egress import CLAIMS_BUDGET
+from raflora.worker.site_state import egress
+from raflora.worker.site_state.egress import CLAIMS_BUDGET
 from raflora.worker.trainer_protocol import Loaded
 
 BUDGET = PrivacyPolicy(epsilon=8, rounds=8)

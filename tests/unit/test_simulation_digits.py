@@ -14,8 +14,8 @@ from transformers import AutoModelForImageClassification
 from raflora.simulation.check_adapter import check_adapter
 from raflora.simulation.data.digits import BASE_FOLDER, LABELS, digits_task, sample_for, sites_for, write_jsonl
 from raflora.simulation.data.pretrain_digits import accuracy, as_pixels
+from raflora.worker.adapter_files.peft_format import write_peft_folder
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.peft_format import write_peft_folder
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.tasks.classification import ImageClassification

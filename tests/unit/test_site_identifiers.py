@@ -17,7 +17,7 @@ from raflora.worker.data.columns.checks import Table
 from raflora.worker.data.columns.detection import usual_settings
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError
-from raflora.worker.split_rule import FILE
+from raflora.worker.site_state.split_rule import FILE
 from raflora.worker.trainer.data_loading import load_site_data, search_before_loading
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.tasks.preferences import chosen_in

@@ -32,12 +32,12 @@ from raflora.common.secure_aggregation.report_roster import ReportRoster, report
 from raflora.common.secure_aggregation.roster import Attempt, MaskedStep, Member
 from raflora.common.secure_aggregation.wide_sum import from_wide_words
 from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, wide_totals
-from raflora.worker import egress
 from raflora.worker.agent.guard.policy import PolicyRefused, stricter
 from raflora.worker.agent.guard.report_offer import offered_reports
 from raflora.worker.agent.messages import Blob, HandshakeResult, MaskedMember, MaskedTask, ModelRequest, Task, TaskKind
 from raflora.worker.agent.secure_aggregation.report_participant import ReportParticipant, check_is_in_no_group
 from raflora.worker.config import SitePolicy, WorkerConfig
+from raflora.worker.site_state import egress
 from raflora.worker.trainer_protocol import EvaluationPlan
 
 MODEL = ModelRequest("tiny", "", "sequence-classification", ("a", "b", "c"), ("query",), ("classifier",), 8, 0)

@@ -12,14 +12,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
-from raflora.worker import egress
 from raflora.worker.agent.personalization.history import Federation, begin
 from raflora.worker.agent.personalization.site_model import SiteModel, predates_opt_outs
 from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
 from raflora.worker.data.loading import PreparedExamples, load_data
 from raflora.worker.data.site_records import history_of, open_records
 from raflora.worker.readers.rows import DataError
-from raflora.worker.split_rule import FILE, USED_FILE, Use, read_rule
+from raflora.worker.site_state import egress
+from raflora.worker.site_state.split_rule import FILE, USED_FILE, Use, read_rule
 from raflora.worker.trainer_protocol import Load, ModelOrder
 
 UNPREPARED = SimpleNamespace(examples=lambda rows, **_: PreparedExamples(rows, len(rows)))

@@ -19,11 +19,11 @@ from raflora.common.reports.combined_metrics import combined_metrics
 from raflora.common.tasks import CUSTOM, TASKS, Target
 from raflora.common.telemetry.metric_names import GAIN_METRICS
 from raflora.coordinator.tasks import default_loss_metric, labels_error
+from raflora.worker.adapter_files.peft_format import write_peft_folder
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.columns.detection import detect_columns
 from raflora.worker.data.loading import load_data
 from raflora.worker.data.site.privacy_units import Units
-from raflora.worker.peft_format import write_peft_folder
 from raflora.worker.prediction.model import ExportedModel
 from raflora.worker.prediction.predictor import Inference
 from raflora.worker.prediction.tally import ClassTally, TermTally

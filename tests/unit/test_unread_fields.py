@@ -10,13 +10,13 @@ from structlog.testing import capture_logs
 from raflora.cli.joining.join import _detected, _outdated_by
 from raflora.cli.joining.preview import record_lines
 from raflora.common.errors import ConfigError
-from raflora.worker import egress
 from raflora.worker.config import DataConfig, ModelConfig, SitePolicy, WorkerConfig
 from raflora.worker.data.columns.detection import detect_columns
 from raflora.worker.data.loading import PreparedExamples, load_data
 from raflora.worker.data.records.conversations import read_record
 from raflora.worker.data.site.splitting import SiteHistory
 from raflora.worker.readers.reading import read_rows
+from raflora.worker.site_state import egress
 
 TASK = "causal-lm"
 SIGNS = ("cough", "rash", "fever", "pain", "nausea")

@@ -16,7 +16,7 @@ from raflora.common.auth.certificates import new_key, private_key, sign_content
 from raflora.common.auth.chained_log import _signed_content, lines_of
 from raflora.common.auth.identity import Role
 from raflora.coordinator.identity.authority import CERTIFICATE_FILE, KEY_FILE, load_authority, new_authority
-from raflora.worker import egress
+from raflora.worker.site_state import egress
 
 OLD = {"attempt": 1, "digest": "0" * 64, "kind": "update", "metrics": {}, "round": 1, "size_bytes": 1, "words": ""}
 

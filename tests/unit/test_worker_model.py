@@ -21,8 +21,8 @@ from transformers import (
 
 from raflora.common.errors import AdapterMismatch, InvalidRequest
 from raflora.common.lora.adapter import Adapter, Factors, initial_adapter, slice_adapter
+from raflora.worker.adapter_files.peft_format import CONFIG_FILE, write_peft_folder
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.peft_format import CONFIG_FILE, write_peft_folder
 from raflora.worker.trainer.model.adapter import AdaptedModel, describe_model, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.model.base_model import digest_of_weights
 from raflora.worker.trainer.tasks.task import ModelError

@@ -10,7 +10,7 @@ from safetensors.numpy import load_file, save
 
 from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
-from raflora.worker.peft_format import (
+from raflora.worker.adapter_files.peft_format import (
     CONFIG_FILE,
     WEIGHTS_FILE,
     adapter_config,

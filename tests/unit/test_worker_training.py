@@ -28,7 +28,7 @@ from raflora.common.lora.codec import encode
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import LocalData, load_data
 from raflora.worker.data.site.splitting import SiteHistory
-from raflora.worker.split_rule import SplitMethod, SplitRule
+from raflora.worker.site_state.split_rule import SplitMethod, SplitRule
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.task import Preparation
 from raflora.worker.trainer.tasks.trainers import ExactTrainer

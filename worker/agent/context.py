@@ -15,7 +15,6 @@ from raflora.common.modes import Protection, TrainedParts
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.telemetry.trackers import Trackers
-from raflora.worker import egress
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.agent.telemetry.metrics import WorkerMetrics
 from raflora.worker.agent.telemetry.tracking import CurveLogger
@@ -25,6 +24,7 @@ from raflora.worker.agent.transport.link_speed import LinkSpeed
 from raflora.worker.agent.transport.object_store import Transfers
 from raflora.worker.agent.transport.retry import Clock, Retrier
 from raflora.worker.config import WorkerConfig
+from raflora.worker.site_state import egress
 
 
 @dataclass(frozen=True)

@@ -15,13 +15,13 @@ from raflora.common.system.digests import digest_of_file
 from raflora.common.system.durable import write_durably
 from raflora.common.system.file_stamp import FileStamp
 from raflora.common.tasks import task_spec
+from raflora.worker.adapter_files.peft_format import WEIGHTS_FILE
 from raflora.worker.agent.context import WorkerContext
 from raflora.worker.agent.identifier_results import record_identifier_test
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.agent.stored_texts import RECITATION_FILE, RECITED_FILE, opt_out_stamp
 from raflora.worker.agent.supervision.supervisor import OnProgress, TrainerProcess
-from raflora.worker.peft_format import WEIGHTS_FILE
-from raflora.worker.recitation import RECITATION, Recitation
+from raflora.worker.site_state.recitation import RECITATION, Recitation
 from raflora.worker.trainer_protocol import AskIdentifiers, Evaluate
 
 _SHARE_OF_TRAINING = 0.5

@@ -13,7 +13,7 @@ from pydantic import TypeAdapter
 
 from raflora.common.reports.leakage import Verdict
 from raflora.common.system.durable import rename_durably, write_durably
-from raflora.worker.recitation import Recitation
+from raflora.worker.site_state.recitation import Recitation
 
 _FOLDER = "identifier-tests"
 _DAMAGED = ".damaged"

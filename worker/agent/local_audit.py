@@ -21,10 +21,10 @@ from raflora.worker.agent.stored_texts import MEASUREMENTS_FILE, RECITATION_FILE
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import OnProgress, TrainerProcess
 from raflora.worker.config import WorkerConfig
-from raflora.worker.leakage_scores import Measurements, take_measurements
 from raflora.worker.readers.rows import DataError
-from raflora.worker.recitation import Recitation
-from raflora.worker.split_rule import read_rule
+from raflora.worker.site_state.leakage_scores import Measurements, take_measurements
+from raflora.worker.site_state.recitation import Recitation
+from raflora.worker.site_state.split_rule import read_rule
 from raflora.worker.trainer_protocol import AskIdentifiers, Collect, Detectors, Evaluate
 
 

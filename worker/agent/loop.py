@@ -50,7 +50,6 @@ from raflora.common.reports.vectors import scale_of
 from raflora.common.secure_aggregation.roster import MIN_BATCHES, MaskedStep
 from raflora.common.system.file_stamp import NO_FILE
 from raflora.common.version import is_older, software_version
-from raflora.worker import egress
 from raflora.worker.agent import notices
 from raflora.worker.agent.context import JoinTerms, WorkerContext, record_egress, record_refusal
 from raflora.worker.agent.display import current_display
@@ -101,7 +100,8 @@ from raflora.worker.agent.tasks.checks import NOTHING_TO_EVALUATE
 from raflora.worker.agent.tasks.runner import TaskRunner
 from raflora.worker.agent.transport.replicas import delete_change_files
 from raflora.worker.config import WorkerConfig
-from raflora.worker.egress import CLAIMS_BUDGET, NOISED
+from raflora.worker.site_state import egress
+from raflora.worker.site_state.egress import CLAIMS_BUDGET, NOISED
 from raflora.worker.trainer_protocol import Load, Loaded
 
 _SHORTEST_POLL_SECONDS = 1.0  # minimum poll interval, even if the coordinator answers at once without a task

@@ -6,7 +6,7 @@ from dataclasses import asdict
 from raflora.common.reports.retention import Retention
 from raflora.worker.agent.context import WorkerContext, record_egress
 from raflora.worker.agent.messages import JoinDetails, JoinResult, Task
-from raflora.worker.egress import EgressEntry
+from raflora.worker.site_state.egress import EgressEntry
 
 LEAVE_SECONDS = 5.0
 

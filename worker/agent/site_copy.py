@@ -16,6 +16,7 @@ from raflora.common.errors import RafloraError
 from raflora.common.reports.retention import GLOBAL_ADAPTER
 from raflora.common.system.file_stamp import FileStamp
 from raflora.common.tasks import CUSTOM, task_spec
+from raflora.worker.adapter_files.model_record import record_in
 from raflora.worker.agent.context import JoinTerms, WorkerContext
 from raflora.worker.agent.final_adapter import fetch_result, read_result
 from raflora.worker.agent.identifier_check import check_global_adapter, log_untested
@@ -44,7 +45,6 @@ from raflora.worker.agent.personalization.retention import check_retention
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.site_model import site_model
 from raflora.worker.agent.stored_texts import deleting_outdated_reports
-from raflora.worker.model_record import record_in
 from raflora.worker.trainer_protocol import CheckRetention, Evaluate, Load, Loaded
 
 _OWN_ADAPTERS = {Kept.HOME: "this site's personalized adapter", Kept.ALONE: "this site's local-only adapter"}

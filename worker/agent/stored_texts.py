@@ -19,7 +19,7 @@ from raflora.worker.deidentification.private_folder import (
     texts_in_folder,
 )
 from raflora.worker.readers.reading import file_of
-from raflora.worker.split_rule import PENDING_FOLDER, PREPARED_FOLDER
+from raflora.worker.site_state.split_rule import PENDING_FOLDER, PREPARED_FOLDER
 from raflora.worker.trainer_protocol import FACTS_FILE, REPLAY_FILE
 
 PAGE_FILE = "comparison.html"

@@ -18,6 +18,7 @@ import numpy as np
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.tasks import IMAGE_TEXT
+from raflora.worker.adapter_files.prompting import PromptDefaults
 from raflora.worker.config import DataConfig
 from raflora.worker.data.columns.alignment import aligned
 from raflora.worker.data.columns.checks import (
@@ -58,13 +59,12 @@ from raflora.worker.data.site.shared_answers import warn_shared_answers
 from raflora.worker.data.site.splitting import SiteHistory, SiteSplit, split_records
 from raflora.worker.data.site.summary import Split, TextLengths, summary_of
 from raflora.worker.data.source import Role, Source
-from raflora.worker.egress import has_sent_results
-from raflora.worker.prompting import PromptDefaults
 from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import ClassName as ClassName  # noqa: PLC0414 # earlier releases offered it here
 from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
 from raflora.worker.readers.spool import spooled
-from raflora.worker.split_rule import SplitRule, Use
+from raflora.worker.site_state.egress import has_sent_results
+from raflora.worker.site_state.split_rule import SplitRule, Use
 
 Example: TypeAlias = Mapping[str, Any]  # the input of the task's collator
 # Returns other cells for the records, which may wait in this folder, and the lines that tell the site what it did.

@@ -25,16 +25,16 @@ from pydantic import TypeAdapter
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.system.durable import write_durably
+from raflora.worker.adapter_files.prompting import PromptDefaults
 from raflora.worker.data.arrow_files import ArrowSequence, write_arrow
 from raflora.worker.data.loading import Example, LocalData
 from raflora.worker.data.references import References
 from raflora.worker.data.site.privacy_units import Units
 from raflora.worker.data.site.record_keys import KeyedRow
 from raflora.worker.data.site.splitting import SiteSplit
-from raflora.worker.prompting import PromptDefaults
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.readers.source_digest import content_digest
-from raflora.worker.split_rule import (
+from raflora.worker.site_state.split_rule import (
     PREPARED_LOCK,
     USED_FILE,
     SplitRule,

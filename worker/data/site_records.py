@@ -10,15 +10,15 @@ from typing import Any
 import structlog
 
 from raflora.common.reports.quantities import KNOWN_FACTS
-from raflora.worker import egress
 from raflora.worker.config import WorkerConfig
 from raflora.worker.data.loading import ExampleStore, LocalData
 from raflora.worker.data.site.splitting import SiteHistory, SiteSplit
 from raflora.worker.data.site.used_records import UsedRecords
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
-from raflora.worker.recitation import missing_records
-from raflora.worker.split_rule import FILE, SplitRule, Use, read_rule, write_rule
+from raflora.worker.site_state import egress
+from raflora.worker.site_state.recitation import missing_records
+from raflora.worker.site_state.split_rule import FILE, SplitRule, Use, read_rule, write_rule
 from raflora.worker.trainer_protocol import ModelOrder
 
 _RESULTS = ("update", egress.STATISTICS, egress.SKETCH)  # the kinds of egress entries that come from training records

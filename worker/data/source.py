@@ -44,7 +44,7 @@ from raflora.worker.readers.parquet_rows import with_class_names
 from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of, named_errors, read_rows
 from raflora.worker.readers.record_size import within_limit
 from raflora.worker.readers.rows import ClassName, DataError, Row
-from raflora.worker.split_rule import SplitRule
+from raflora.worker.site_state.split_rule import SplitRule
 
 _HUB_BATCH_ROWS = 1024
 _SAMPLE_ROWS = 1000

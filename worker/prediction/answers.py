@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from raflora.common.errors import ConfigError
+from raflora.worker.adapter_files.prompting import DEFAULT_NEW_TOKENS, PromptDefaults
 from raflora.worker.config import DataConfig
 from raflora.worker.data.records.accepted_answers import other_answers
 from raflora.worker.data.records.conversations import (
@@ -19,7 +20,6 @@ from raflora.worker.data.records.prompt_defaults import read_with_defaults
 from raflora.worker.data.records.turns import ASSISTANT
 from raflora.worker.prediction.model import InferenceModel
 from raflora.worker.prediction.tally import AnswerTally
-from raflora.worker.prompting import DEFAULT_NEW_TOKENS, PromptDefaults
 from raflora.worker.readers.rows import Row, is_null, parse_literal
 from raflora.worker.scoring.totals import AnsweredRecord
 from raflora.worker.trainer.measuring.generation import (

@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from raflora.worker.adapter_files.prompting import PromptDefaults
 from raflora.worker.config import DataConfig
 from raflora.worker.data.records.conversations import MESSAGES, Conversation, Instruction, prompt_for
 from raflora.worker.data.records.image_records import chat_settings, image_columns, mark_images, record_format
 from raflora.worker.data.records.turns import IMAGE_MARK, PART_MARK
 from raflora.worker.prediction.answers import AnswerRecords
-from raflora.worker.prompting import PromptDefaults
 from raflora.worker.readers.rows import Row, is_null
 from raflora.worker.trainer.tasks.vision.tokens import ImageTokens
 

@@ -13,9 +13,9 @@ from transformers import AutoConfig
 
 from raflora.common.errors import AdapterMismatch
 from raflora.common.tasks import Target, task_spec
+from raflora.worker.adapter_files.peft_format import adapted_layers, chat_template_in, with_chat_template
+from raflora.worker.adapter_files.prompting import Prompting
 from raflora.worker.config import ModelConfig
-from raflora.worker.peft_format import adapted_layers, chat_template_in, with_chat_template
-from raflora.worker.prompting import Prompting
 from raflora.worker.trainer.accelerator import avoid_attention_plans
 from raflora.worker.trainer.model.base_model import (
     device_of,

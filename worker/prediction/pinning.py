@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from raflora.common.tasks import task_spec
+from raflora.worker.adapter_files.prompting import PromptFormat, Prompting
 from raflora.worker.prediction.rendering import PromptRenderer
-from raflora.worker.prompting import PromptFormat, Prompting
 from raflora.worker.trainer.model.merge import stop_tokens
 from raflora.worker.trainer.model.preprocessing import tokenizer_digest
 from raflora.worker.trainer.tasks.language.chat_templates import printed_date, with_fixed_date

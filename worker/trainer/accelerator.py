@@ -1,6 +1,6 @@
 """The choice of a GPU, and the settings of torch that depend on it. Nothing here changes how a CPU computes.
 
-`raflora.worker.hardware` makes the decisions; this module collects their inputs and applies them.
+`raflora.worker.device.hardware` makes the decisions; this module collects their inputs and applies them.
 """
 
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ import structlog
 import torch
 
 from raflora.common.system.memory_limit import container_free_bytes
-from raflora.worker.hardware import (
+from raflora.worker.device.hardware import (
     DRIVER_RESERVE_BYTES,
     OLDER_GPU_ADVICE,
     UNTESTED_KINDS,

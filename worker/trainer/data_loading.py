@@ -20,7 +20,7 @@ from raflora.worker.data.site_records import SiteRecords, history_of, open_recor
 from raflora.worker.data.source import Source
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
-from raflora.worker.split_rule import PREPARED_FOLDER, discard_pending, discard_prepared
+from raflora.worker.site_state.split_rule import PREPARED_FOLDER, discard_pending, discard_prepared
 from raflora.worker.trainer.legacy_labels import read_with_legacy_labels
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.out_of_memory import free_memory

@@ -27,7 +27,7 @@ from raflora.common.recipe.versions import WITH_ADAPTER_MUON
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import ModelConfig, WorkerConfig
 from raflora.worker.data.loading import Example
-from raflora.worker.offloading import SHARED_MEMORY
+from raflora.worker.device.offloading import SHARED_MEMORY
 from raflora.worker.trainer.accelerator import limit_memory, shares_memory
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.general_chat import general_chat

@@ -11,9 +11,9 @@ import structlog
 
 from raflora.common.reports.preprocessing import PLAIN_TEXT, Preprocessing, with_system_message
 from raflora.common.tasks import CAUSAL_LM
+from raflora.worker.adapter_files.prompting import PromptDefaults, prompt_format_of
 from raflora.worker.data.records.conversations import Conversation
 from raflora.worker.data.records.turns import ASSISTANT, SYSTEM, THINKING, USER, Message
-from raflora.worker.prompting import PromptDefaults, prompt_format_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.language.tokens import Tokens

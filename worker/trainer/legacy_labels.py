@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from raflora.worker import egress
 from raflora.worker.data.records.labels import Labels
 from raflora.worker.readers.rows import DataError
+from raflora.worker.site_state import egress
 
 Read = TypeVar("Read")
 

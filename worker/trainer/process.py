@@ -44,12 +44,12 @@ from raflora.common.system.memory import paused_collection
 from raflora.common.system.memory_limit import host_memory_bytes
 from raflora.common.tasks import task_spec
 from raflora.common.telemetry.logs import set_up_logs
+from raflora.worker.adapter_files.peft_format import with_chat_template
+from raflora.worker.adapter_files.prompting import Prompting, prompt_format_of
 from raflora.worker.config import WorkerConfig, client_id_of
-from raflora.worker.leakage_scores import MEASUREMENTS
-from raflora.worker.peft_format import with_chat_template
-from raflora.worker.prompting import Prompting, prompt_format_of
-from raflora.worker.recitation import RECITATION
-from raflora.worker.split_rule import Use
+from raflora.worker.site_state.leakage_scores import MEASUREMENTS
+from raflora.worker.site_state.recitation import RECITATION
+from raflora.worker.site_state.split_rule import Use
 from raflora.worker.trainer.hub_code import refuse_hub_code
 from raflora.worker.trainer.measuring.unchanged_update import warn_if_unchanged
 from raflora.worker.trainer.model.task_files import locate_reference, read_drift, read_remainder, read_slice

@@ -9,7 +9,7 @@ from pathlib import Path
 from raflora.cli.results.origin import Origin
 from raflora.cli.results.vllm import example_request, served_name
 from raflora.cli.support.formatting import plain
-from raflora.worker.peft_format import CHAT_TEMPLATE_FILE
+from raflora.worker.adapter_files.peft_format import CHAT_TEMPLATE_FILE
 
 ADAPTER_FILE = "adapter.gguf"
 BASE_FILE = "base.gguf"

@@ -20,8 +20,8 @@ from raflora.cli.support.errors import Failed
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter
 from raflora.common.tasks import task_spec
+from raflora.worker.adapter_files.peft_format import with_chat_template
 from raflora.worker.config import ModelConfig
-from raflora.worker.peft_format import with_chat_template
 from raflora.worker.trainer.quiet import silence_libraries
 
 _VISION_LAYERS = ("model.vision_tower.", "model.visual.", "model.multi_modal_projector.")

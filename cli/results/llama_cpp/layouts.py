@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raflora.cli.support.errors import Failed
-from raflora.worker.layer_names import text_only_name
+from raflora.worker.adapter_files.layer_names import text_only_name
 
 Order = NDArray[np.intp]
 

@@ -17,7 +17,7 @@ import structlog
 from raflora.common.settings import environment_without_launcher
 from raflora.worker.agent.gpu_sharing.queue import Queue
 from raflora.worker.config import WorkerConfig
-from raflora.worker.hardware import has_gpu_device
+from raflora.worker.device.hardware import has_gpu_device
 
 QUERY_SECONDS = 120.0  # importing torch with a cold disk cache is slow
 _BOOT = Path("/proc/sys/kernel/random/boot_id")

@@ -9,10 +9,10 @@ from pathlib import Path
 
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.text import disclosure
-from raflora.worker import egress
 from raflora.worker.agent.guard.policy import PolicyRefused, check_secure_aggregation
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.config import WorkerConfig
+from raflora.worker.site_state import egress
 
 CONSENT_FILE = "consent.txt"
 _SUMS = re.compile(disclosure.SUMS_OF.format(r"(\d+)"))

@@ -19,7 +19,7 @@ from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.common.secure_aggregation.roster import MIN_BATCHES, smaller_batch_advice
 from raflora.worker.agent.messages import HandshakeResult, Task, TaskKind
 from raflora.worker.config import PrivacyPolicy, SitePolicy, WorkerConfig
-from raflora.worker.egress import SentSoFar
+from raflora.worker.site_state.egress import SentSoFar
 from raflora.worker.trainer_protocol import GENERATION
 
 SECURE_TERMS = ("require_masked", "min_organisations")

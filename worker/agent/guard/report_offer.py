@@ -30,10 +30,10 @@ from raflora.common.reports.quantities import (
 )
 from raflora.common.reports.vectors import MAX_SUMMED_CLASSES
 from raflora.common.tasks import Input, task_spec
-from raflora.worker import egress
+from raflora.worker.adapter_files.prompting import PromptFormat, Prompting
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.config import SitePolicy, WorkerConfig
-from raflora.worker.prompting import PromptFormat, Prompting
+from raflora.worker.site_state import egress
 from raflora.worker.trainer_protocol import Loaded
 
 SENDS_PREPROCESSING = "; preprocessing settings"  # marks a join in the egress log, so it must not change

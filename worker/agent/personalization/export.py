@@ -12,13 +12,13 @@ from raflora.common.lora.target_range import in_target_units
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.system.durable import write_durably
 from raflora.common.version import software_version
+from raflora.worker.adapter_files.model_record import ModelRecord, write_origin
+from raflora.worker.adapter_files.peft_format import public_name, write_peft_folder
+from raflora.worker.adapter_files.prompting import Prompting, prompt_format_of
 from raflora.worker.agent.messages import printable
 from raflora.worker.agent.personalization.history import TrainingHistory
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import Personalization
-from raflora.worker.model_record import ModelRecord, write_origin
-from raflora.worker.peft_format import public_name, write_peft_folder
-from raflora.worker.prompting import Prompting, prompt_format_of
 
 HOME = "home"  # the output folder, inside the state folder
 GLOBAL_COPY = "adapter"  # beside it: the federation's best adapter

@@ -19,7 +19,7 @@ from raflora.worker.agent.messages import Blob, FinalAdapter, Task, TaskKind
 from raflora.worker.agent.personalization.recipe import without_skew
 from raflora.worker.config import CUSTOM, DataConfig, WorkerConfig
 from raflora.worker.readers.source_digest import content_digest
-from raflora.worker.split_rule import USED_FILE
+from raflora.worker.site_state.split_rule import USED_FILE
 from raflora.worker.trainer_protocol import EvaluationPlan, Load
 
 WORK = "home-work"  # in the state folder: what a new model is made from; the one in `home` works without it

@@ -6,10 +6,10 @@ from pathlib import Path
 from raflora.common.lora.codec import encode
 from raflora.common.lora.target_range import in_standard_units
 from raflora.common.system.durable import write_durably
+from raflora.worker.adapter_files.peft_format import read_peft_folder
 from raflora.worker.agent.personalization.resumable_run import DTYPE
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import Personalization
-from raflora.worker.peft_format import read_peft_folder
 from raflora.worker.trainer_protocol import Evaluate, ModelOrder
 
 

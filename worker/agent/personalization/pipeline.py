@@ -23,6 +23,7 @@ from raflora.common.reports.knowledge import Knowledge
 from raflora.common.reports.retention import Retention
 from raflora.common.system.durable import write_durably
 from raflora.common.tasks import task_spec
+from raflora.worker.adapter_files.model_record import record_in, write_origin
 from raflora.worker.agent.final_adapter import read_result
 from raflora.worker.agent.personalization.class_prior import with_class_prior
 from raflora.worker.agent.personalization.context import PersonalizationContext
@@ -74,7 +75,6 @@ from raflora.worker.agent.personalization.site_model import (
 )
 from raflora.worker.agent.personalization.training import CandidateTraining
 from raflora.worker.config import DataConfig, WorkerConfig
-from raflora.worker.model_record import record_in, write_origin
 from raflora.worker.trainer_protocol import LOSS, TEST, CheckRetention, Evaluate
 
 _KEPT = "kept.safetensors"

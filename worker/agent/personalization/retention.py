@@ -10,10 +10,10 @@ import structlog
 from raflora.common.errors import RafloraError
 from raflora.common.reports.retention import Retention
 from raflora.common.system.durable import write_durably
+from raflora.worker.adapter_files.model_record import record_in, write_origin
+from raflora.worker.adapter_files.peft_format import WEIGHTS_FILE
 from raflora.worker.agent.personalization.export import CARD
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
-from raflora.worker.model_record import record_in, write_origin
-from raflora.worker.peft_format import WEIGHTS_FILE
 from raflora.worker.trainer_protocol import CheckRetention
 
 log = structlog.get_logger()

@@ -17,6 +17,8 @@ from pydantic import TypeAdapter
 from raflora.common.errors import ConfigError
 from raflora.common.settings_paths import located_in_state
 from raflora.common.system.durable import rename_durably, write_durably
+from raflora.worker.adapter_files.model_record import ModelRecord, record_in
+from raflora.worker.adapter_files.peft_format import CHAT_TEMPLATE_FILE
 from raflora.worker.agent.personalization.data_digest import (
     OPT_OUTS,
     DataDigests,
@@ -29,8 +31,6 @@ from raflora.worker.agent.personalization.history import OptOutList, read_histor
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.data.site.opt_outs import may_list_trained_person
-from raflora.worker.model_record import ModelRecord, record_in
-from raflora.worker.peft_format import CHAT_TEMPLATE_FILE
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer_protocol import Load, Loaded
 

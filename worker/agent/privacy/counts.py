@@ -27,8 +27,8 @@ from raflora.worker.agent.privacy.ledger import (
 )
 from raflora.worker.agent.privacy.spending import split_digest
 from raflora.worker.config import PrivacyPolicy, WorkerConfig
-from raflora.worker.egress import has_legacy_budget
 from raflora.worker.readers.source_digest import content_digest
+from raflora.worker.site_state.egress import has_legacy_budget
 from raflora.worker.trainer_protocol import Loaded
 
 _SHARE = 0.01  # of the remaining budget, measured in 1 / noise^2

@@ -18,7 +18,6 @@ from typing import Any
 from raflora.common.errors import ConfigError, InvalidRequest, RafloraError
 from raflora.common.privacy.queries import Query
 from raflora.common.system.durable import named_failures, write_durably
-from raflora.worker import egress
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.messages import Task
 from raflora.worker.agent.privacy.accounting import Steps
@@ -26,6 +25,7 @@ from raflora.worker.agent.privacy.budget import PrivacySpent, delta_of, privacy_
 from raflora.worker.agent.privacy.units import PrivacyUnit, settings_digest, unit_in
 from raflora.worker.config import PrivacyPolicy, WorkerConfig
 from raflora.worker.readers.person_ids import names_persons, subject_of
+from raflora.worker.site_state import egress
 from raflora.worker.trainer_protocol import Privacy
 
 FILE = "privacy.json"

@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from raflora.common.reports.quantities import INPUT_MOMENTS, QUANTITIES
-from raflora.worker import egress
 from raflora.worker.agent.privacy.accounting import MIN_NOISE, compute_epsilon
 from raflora.worker.agent.privacy.ledger import (
     FILE,
@@ -21,8 +20,9 @@ from raflora.worker.agent.privacy.ledger import (
 from raflora.worker.agent.privacy.units import PrivacyUnit
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.readers.rows import DataError
-from raflora.worker.split_rule import FILE as RULE_FILE
-from raflora.worker.split_rule import read_rule
+from raflora.worker.site_state import egress
+from raflora.worker.site_state.split_rule import FILE as RULE_FILE
+from raflora.worker.site_state.split_rule import read_rule
 
 PERSONALIZED = (
     "a personalized adapter, which is trained without noise and stays at the site: protect it like the records"

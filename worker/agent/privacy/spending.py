@@ -24,8 +24,8 @@ from raflora.worker.agent.privacy.ledger import (
 from raflora.worker.agent.privacy.units import settings_digest
 from raflora.worker.agent.secure_aggregation.shared_noise import check_shared_noise
 from raflora.worker.config import WorkerConfig
-from raflora.worker.egress import has_legacy_budget
-from raflora.worker.split_rule import read_rule
+from raflora.worker.site_state.egress import has_legacy_budget
+from raflora.worker.site_state.split_rule import read_rule
 
 _MAX_NOISE_RATIO = 5.0  # over the first round's or evaluation's; only what rounding left of a budget needs more
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from raflora.worker.agent.profiling.measurement import Attempt, Quantization
-from raflora.worker.offloading import OFFLOADS, Offload
+from raflora.worker.device.offloading import OFFLOADS, Offload
 
 _QUANTIZED_FACTOR = 1.25  # on the time of a quantized setting
 _CLEAR_GAIN = 1.05  # of a setting over one that was tried earlier; less may be noise

@@ -20,7 +20,7 @@ from raflora.common.system.memory_limit import machine_memory_bytes
 from raflora.common.validation import format_errors
 from raflora.worker.agent.messages import HandshakeResult, MemoryMeasurement
 from raflora.worker.config import ModelConfig, WorkerConfig
-from raflora.worker.offloading import Offload
+from raflora.worker.device.offloading import Offload
 from raflora.worker.trainer_protocol import Loaded
 
 FILE_NAME = "probe.json"

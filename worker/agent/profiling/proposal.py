@@ -21,7 +21,7 @@ from raflora.worker.agent.profiling.measurement import (
     fit_memory,
     setting_of,
 )
-from raflora.worker.offloading import SHARED_MEMORY, Offload
+from raflora.worker.device.offloading import SHARED_MEMORY, Offload
 from raflora.worker.trainer_protocol import DryRunDone
 
 MAX_LEVELS = 16

@@ -9,11 +9,11 @@ from raflora.common.lora.basis_sketch import sketch_layout
 from raflora.common.lora.codec import check_file, read_module
 from raflora.common.reports.quantities import BASIS_SKETCH
 from raflora.common.secure_aggregation.wide_sum import statistics_attempt
-from raflora.worker import egress
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining
 from raflora.worker.agent.tasks.context import TaskContext
 from raflora.worker.agent.tasks.head_statistics import check_distinct
 from raflora.worker.agent.tasks.kinds import Description, Summand, UploadKind
+from raflora.worker.site_state import egress
 from raflora.worker.trainer_protocol import Sketch
 
 # Not "sketch.safetensors", in which releases up to 0.6.0 left a sketch that includes the token layers.

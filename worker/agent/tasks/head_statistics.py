@@ -9,12 +9,12 @@ from raflora.common.lora.statistics_file import StatisticsLayout, secure_values
 from raflora.common.modes import TrainedParts
 from raflora.common.secure_aggregation.quantization import Numbers
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES, statistics_attempt
-from raflora.worker import egress
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.result_cache import blob_of
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.tasks.context import TaskContext
 from raflora.worker.agent.tasks.kinds import Description, Summand, UploadKind
+from raflora.worker.site_state import egress
 from raflora.worker.trainer_protocol import Collect
 
 MAX_DISTINCT = 3  # per federation; a coordinator that varies the frozen layers of the head could learn more each time

@@ -12,7 +12,7 @@ from pathlib import Path
 from raflora.common.reports.sums import Sums
 from raflora.common.secure_aggregation.quantization import Numbers
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining
-from raflora.worker.egress import EgressEntry
+from raflora.worker.site_state.egress import EgressEntry
 
 
 @dataclass(frozen=True)

@@ -13,8 +13,8 @@ from raflora.worker.agent.guard.report_offer import limits_of
 from raflora.worker.agent.stored_texts import MEASUREMENTS_FILE
 from raflora.worker.agent.tasks.context import TaskContext
 from raflora.worker.agent.tasks.kinds import Report, ReportKind
-from raflora.worker.leakage_scores import take_measurements
-from raflora.worker.recitation import missing_records
+from raflora.worker.site_state.leakage_scores import take_measurements
+from raflora.worker.site_state.recitation import missing_records
 from raflora.worker.trainer_protocol import Collect
 
 log = structlog.get_logger()

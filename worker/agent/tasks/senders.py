@@ -18,7 +18,6 @@ from raflora.common.privacy.noise import noise_part, with_noise
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.secure_aggregation.quantization import Numbers
 from raflora.common.secure_aggregation.roster import MaskedStep
-from raflora.worker import egress
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.messages import Evaluation, MaskedTask, Progress, TaskKind, Update
 from raflora.worker.agent.privacy.ledger import LedgerEntry
@@ -33,6 +32,7 @@ from raflora.worker.agent.secure_aggregation.vector import KeptTraining
 from raflora.worker.agent.tasks.clipped_sum import ClippedSum
 from raflora.worker.agent.tasks.context import TaskContext
 from raflora.worker.agent.tasks.kinds import Description, Report, ReportKind, UploadKind
+from raflora.worker.site_state import egress
 
 _REPEATED_NOISE = 3.0  # of a site without a budget, for values that were already in a sum with other members
 

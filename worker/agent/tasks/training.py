@@ -28,7 +28,6 @@ from raflora.common.secure_aggregation.quantization import usual_change
 from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.common.secure_aggregation.vectors import wide_core_bytes
 from raflora.common.system.failpoints import reach
-from raflora.worker import egress
 from raflora.worker.agent.change_store import ChangeStore
 from raflora.worker.agent.drift_store import DriftStore
 from raflora.worker.agent.guard.policy import has_builtin_steps, steps_of
@@ -51,6 +50,7 @@ from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.tasks.context import TaskContext, check_finite
 from raflora.worker.agent.tasks.kinds import Description, Summand, UploadKind
 from raflora.worker.config import PrivacyPolicy
+from raflora.worker.site_state import egress
 from raflora.worker.trainer_protocol import Evaluate, Privacy, Train, Trained
 
 # Records one round of DP-SGD in the ledger, and returns its parameters and the digest of the entry. It is given

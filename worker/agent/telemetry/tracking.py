@@ -12,9 +12,9 @@ import structlog
 
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.trackers import Run, Trackers, check_installed, destinations, leaves_this_machine
+from raflora.worker.adapter_files.peft_format import public_name
 from raflora.worker.agent.messages import Progress, Task, TaskKind
 from raflora.worker.config import WorkerConfig
-from raflora.worker.peft_format import public_name
 
 log = structlog.get_logger()
 

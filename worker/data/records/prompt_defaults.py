@@ -6,11 +6,11 @@ from dataclasses import replace
 from itertools import takewhile
 
 from raflora.common.reports.preprocessing import with_system_message
+from raflora.worker.adapter_files.prompting import DEFAULT_NEW_TOKENS, VARYING_MESSAGES, VARYING_TOOLS, PromptDefaults
 from raflora.worker.config import DataConfig
 from raflora.worker.data.records.conversations import Conversation, Instruction, PlainText, Record, read_record
 from raflora.worker.data.records.side_columns import side_values
 from raflora.worker.data.records.turns import SYSTEM, USER
-from raflora.worker.prompting import DEFAULT_NEW_TOKENS, VARYING_MESSAGES, VARYING_TOOLS, PromptDefaults
 from raflora.worker.readers.rows import Row
 
 _SHARED = 0.9  # of the records, so that a few irregular ones do not cost the others their default

@@ -15,7 +15,7 @@ from raflora.worker.data.site.used_records import UsedRecords
 from raflora.worker.readers.person_ids import canonical_id, has_lost_digits, padded_id, spellings_of
 from raflora.worker.readers.reading import read_lines
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.split_rule import Use, read_rule
+from raflora.worker.site_state.split_rule import Use, read_rule
 
 _COUNTED = "persons who opted out: {}, with {} records; listed but not found: {}"
 _SHOWN = 5  # places per log line

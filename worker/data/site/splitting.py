@@ -12,7 +12,7 @@ from raflora.worker.data.site import stable_split
 from raflora.worker.data.site.record_keys import KeyedRow, keyed_rows
 from raflora.worker.data.site.used_records import UsedRecords
 from raflora.worker.readers.rows import Row
-from raflora.worker.split_rule import SplitRule
+from raflora.worker.site_state.split_rule import SplitRule
 
 # The split of 0.5.0, from the records of the training and the test file.
 LegacySplit: TypeAlias = Callable[[list[Row], list[Row], DataConfig], tuple[list[Row], list[Row]]]

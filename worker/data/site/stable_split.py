@@ -19,7 +19,7 @@ from raflora.worker.data.site.lone_facts import MAX_RECORDS, spare_places
 from raflora.worker.data.site.record_keys import KeyedRow
 from raflora.worker.data.site.used_records import UsedRecords
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.split_rule import SplitRule, Use
+from raflora.worker.site_state.split_rule import SplitRule, Use
 
 Sides: TypeAlias = tuple[list[KeyedRow], list[KeyedRow]]  # the training and the test records
 

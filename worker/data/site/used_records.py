@@ -17,7 +17,7 @@ import numpy as np
 from raflora.common.system.durable import write_durably
 from raflora.worker.data.site.record_keys import KeyedRow
 from raflora.worker.readers.rows import DataError
-from raflora.worker.split_rule import OWN_MODEL, USED_FILE, SplitRule, Use
+from raflora.worker.site_state.split_rule import OWN_MODEL, USED_FILE, SplitRule, Use
 
 _HEADER = b"raflora used records 1\n"
 _ENTRY = struct.Struct("<16sBI")  # the digest, the use, and the first round of that use

@@ -10,8 +10,8 @@ import torch
 from peft import PeftModel
 from torch import nn
 
+from raflora.worker.adapter_files.peft_format import beyond_lora, init_that_changes_base
 from raflora.worker.config import ModelConfig
-from raflora.worker.peft_format import beyond_lora, init_that_changes_base
 from raflora.worker.trainer.model.adapter import LiveAdapter, lora_layers, put_lora, resize_adapter, spec_of
 from raflora.worker.trainer.model.base_model import digest_of_weights, resolve_folder
 from raflora.worker.trainer.model.core_with_slice import place_core

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from raflora.common.errors import ConfigError, RafloraError
+from raflora.worker.adapter_files.model_record import record_in
+from raflora.worker.adapter_files.peft_format import adapted_layers, chat_template_in
 from raflora.worker.config import ModelConfig
-from raflora.worker.model_record import record_in
-from raflora.worker.peft_format import adapted_layers, chat_template_in
 from raflora.worker.trainer.quiet import silence_libraries
 
 _SHOWN = 5  # names in an error message

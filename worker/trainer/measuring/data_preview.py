@@ -8,7 +8,7 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.data.loading import Reading
 from raflora.worker.data.progress import progress_log
 from raflora.worker.data.site_records import history_of
-from raflora.worker.split_rule import (
+from raflora.worker.site_state.split_rule import (
     PENDING_FOLDER,
     PREPARED_FOLDER,
 )

@@ -21,7 +21,7 @@ from raflora.worker.deidentification.suspects import is_likely_name
 from raflora.worker.deidentification.targets import Target, targets_in, without_values
 from raflora.worker.deidentification.values import Earlier, Value, occurrences_in, phrases_of
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.recitation import Recitation, Standing
+from raflora.worker.site_state.recitation import Recitation, Standing
 from raflora.worker.trainer.measuring.example_texts import ExampleReader, ExampleText
 from raflora.worker.trainer.site_identifiers import SiteIdentifiers
 from raflora.worker.trainer.tasks.task import Preparation

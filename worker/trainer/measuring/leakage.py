@@ -20,8 +20,8 @@ from raflora.worker.data.loading import Example, LocalData
 from raflora.worker.data.site.privacy_units import Units
 from raflora.worker.deidentification.detection import Search
 from raflora.worker.deidentification.targets import mentions_person
-from raflora.worker.leakage_scores import Measured, Measurements
 from raflora.worker.readers.rows import DataError
+from raflora.worker.site_state.leakage_scores import Measured, Measurements
 from raflora.worker.trainer.measuring.example_texts import ExampleReader
 from raflora.worker.trainer.measuring.identifier_search import FEW_PERSONS
 from raflora.worker.trainer.measuring.recitation import TEXT_BATCH, target_scores

@@ -11,7 +11,7 @@ from raflora.worker.config import MAX_LENGTH, WorkerConfig
 from raflora.worker.data.loading import columns_of, sources_of
 from raflora.worker.data.progress import with_progress
 from raflora.worker.readers.rows import DataError
-from raflora.worker.split_rule import read_rule
+from raflora.worker.site_state.split_rule import read_rule
 from raflora.worker.trainer.model.base_model import device_of, resolve_folder
 from raflora.worker.trainer.model.precision import with_gpu_dtype
 from raflora.worker.trainer.model.preprocessing import with_chat_default

@@ -22,7 +22,7 @@ from raflora.worker.deidentification.document import plain_text
 from raflora.worker.deidentification.phrases import Phrases, Words, key_of
 from raflora.worker.deidentification.report import kinds_in_words
 from raflora.worker.deidentification.targets import Target
-from raflora.worker.recitation import Recitation, Recited, Standing
+from raflora.worker.site_state.recitation import Recitation, Recited, Standing
 from raflora.worker.trainer.measuring.example_texts import ExampleReader
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate
 from raflora.worker.trainer.measuring.identifier_search import Case, Cases, Pace, Personal, find_cases

@@ -6,7 +6,7 @@ import numpy as np
 
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.peft_format import to_state
+from raflora.worker.adapter_files.peft_format import to_state
 
 log = logging.getLogger(__name__)  # standard logging also works in a script that has not configured any
 

@@ -23,9 +23,9 @@ from raflora.common.lora.core_matrix import as_lora, core_spec, with_remainder, 
 from raflora.common.lora.drift import NO_DRIFT, Drift
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.common.tasks import CUSTOM, task_spec
-from raflora.worker import peft_format
+from raflora.worker.adapter_files import peft_format
 from raflora.worker.config import ModelConfig
-from raflora.worker.offloading import OffloadedParts
+from raflora.worker.device.offloading import OffloadedParts
 from raflora.worker.trainer.accelerator import (
     avoid_attention_plans,
     avoid_quadratic_attention,

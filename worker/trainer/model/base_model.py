@@ -23,10 +23,10 @@ from safetensors import safe_open
 from transformers import AutoConfig, BitsAndBytesConfig
 
 from raflora.common.tasks import Target, task_spec
+from raflora.worker.adapter_files.layer_names import are_multimodal
+from raflora.worker.adapter_files.peft_format import CONFIG_FILE
 from raflora.worker.config import ModelConfig, not_found_hint
-from raflora.worker.hardware import OLDER_GPU_ADVICE
-from raflora.worker.layer_names import are_multimodal
-from raflora.worker.peft_format import CONFIG_FILE
+from raflora.worker.device.hardware import OLDER_GPU_ADVICE
 from raflora.worker.trainer.accelerator import automatic_kind, num_devices
 from raflora.worker.trainer.model.config_overrides import settings_for
 from raflora.worker.trainer.model.targets import (

@@ -21,8 +21,8 @@ from transformers import GenerationConfig
 
 from raflora.common.errors import AdapterMismatch
 from raflora.common.tasks import SEQ2SEQ, task_spec
+from raflora.worker.adapter_files.peft_format import adapted_layers, read_peft_folder, with_chat_template
 from raflora.worker.config import ModelConfig
-from raflora.worker.peft_format import adapted_layers, read_peft_folder, with_chat_template
 from raflora.worker.trainer.model.base_model import digest_of_weights, from_checkpoint, not_under, resolve_folder
 from raflora.worker.trainer.out_of_memory import free_memory
 from raflora.worker.trainer.tasks.language.chat_templates import answer_ends

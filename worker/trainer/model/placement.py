@@ -1,4 +1,4 @@
-"""Moves a model to its GPU, except for the parts that are offloaded (worker/offloading.py)."""
+"""Moves a model to its GPU, except for the parts that are offloaded (worker/device/offloading.py)."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from transformers import PreTrainedModel
 
-from raflora.worker.offloading import OffloadedParts
+from raflora.worker.device.offloading import OffloadedParts
 from raflora.worker.trainer.model.host_factors import HostFactor
 from raflora.worker.trainer.model.streamed_blocks import stream_blocks, streamed_layers
 from raflora.worker.trainer.modes import computing_dtype

@@ -10,7 +10,7 @@ from safetensors import SafetensorError, safe_open
 from transformers import MODEL_MAPPING, AutoConfig
 
 from raflora.worker.config import ModelConfig
-from raflora.worker.hardware import automatic_dtype
+from raflora.worker.device.hardware import automatic_dtype
 from raflora.worker.trainer.model.base_model import emulates_bfloat16, weight_files
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.out_of_memory import is_out_of_memory

@@ -14,7 +14,7 @@ from transformers import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, AutoModelForImage
 from transformers.pytorch_utils import Conv1D
 
 from raflora.common.tasks import Input, task_spec
-from raflora.worker.layer_names import (
+from raflora.worker.adapter_files.layer_names import (
     are_multimodal,
     is_bypassed,
     is_in_language_model,

@@ -22,6 +22,7 @@ from transformers import EvalPrediction
 from trl.trainer.utils import disable_dropout_in_model
 
 from raflora.common.reports.preprocessing import Preprocessing
+from raflora.worker.adapter_files.prompting import PromptDefaults
 from raflora.worker.config import DataConfig
 from raflora.worker.data.data_warnings import warn_changed_records
 from raflora.worker.data.hold_out import Fingerprint
@@ -31,7 +32,6 @@ from raflora.worker.data.records.conversations import prompt_turns, response_in
 from raflora.worker.data.records.side_columns import TOOLS, side_columns
 from raflora.worker.data.records.turns import ASSISTANT, SYSTEM, parse_turns, turns_in
 from raflora.worker.data.site.summary import TextLengths
-from raflora.worker.prompting import PromptDefaults
 from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal
 from raflora.worker.readers.spool import spooled
 from raflora.worker.trainer.modes import adapters_off

@@ -19,6 +19,7 @@ from transformers import AutoModelForCausalLM
 from trl.data_utils import pack_dataset
 
 from raflora.common.reports.preprocessing import CHAT, PLAIN_TEXT, TEMPLATE, Preprocessing
+from raflora.worker.adapter_files.prompting import PromptDefaults
 from raflora.worker.config import DataConfig
 from raflora.worker.data.arrow_files import batched
 from raflora.worker.data.data_warnings import OWN_LIMIT, warn_changed_records, warn_truncated
@@ -50,7 +51,6 @@ from raflora.worker.data.records.turns import THINKING
 from raflora.worker.data.references import AskedFact
 from raflora.worker.data.site.record_keys import KeyedRow, dialogue_of, text_digests
 from raflora.worker.data.site.summary import TextLengths
-from raflora.worker.prompting import PromptDefaults
 from raflora.worker.readers.documents import is_document
 from raflora.worker.readers.rows import DataError, Row, by_file
 from raflora.worker.trainer.modes import evaluation_mode

@@ -12,8 +12,8 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from raflora.common.system.durable import write_durably
-from raflora.worker import egress
 from raflora.worker.readers.rows import DataError
+from raflora.worker.site_state import egress
 
 FILE = "split.json"
 OWN_MODEL = -1  # in place of a round's number: the site's model, which personalization has trained too

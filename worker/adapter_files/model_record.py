@@ -13,8 +13,8 @@ from raflora.common.reports.knowledge import Knowledge
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.reports.retention import Retention
 from raflora.common.system.durable import write_durably
-from raflora.worker.peft_format import write_chat_template
-from raflora.worker.prompting import Prompting, prompt_format_of
+from raflora.worker.adapter_files.peft_format import write_chat_template
+from raflora.worker.adapter_files.prompting import Prompting, prompt_format_of
 
 RECORD_FILE = "raflora.json"
 

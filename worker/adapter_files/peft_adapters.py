@@ -17,7 +17,13 @@ from safetensors import SafetensorError, deserialize
 
 from raflora.common.errors import AdapterMismatch, NotFinite
 from raflora.common.lora.adapter import Array, Factors, MixedRankAdapter
-from raflora.worker.peft_format import CONFIG_FILE, PREFIX, WEIGHTS_FILE, beyond_lora, init_that_changes_base
+from raflora.worker.adapter_files.peft_format import (
+    CONFIG_FILE,
+    PREFIX,
+    WEIGHTS_FILE,
+    beyond_lora,
+    init_that_changes_base,
+)
 
 _FACTOR = re.compile(r"(?P<module>.+)\.lora_(?P<factor>[AB])(?:\.[^.]+)?\.weight")  # the adapter name is optional
 _TRAINED_WHOLE = re.compile(r"(?P<module>.+)\.modules_to_save\.[^.]+\.(?P<tensor>.+)")  # as in named_parameters()
