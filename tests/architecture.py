@@ -298,7 +298,7 @@ def purity_breaches(sources: Sequence[Source]) -> Iterator[Breach]:
         for chain in reached(source, sources, top_only=False):
             found = chain[-1]
             is_own = target_of(found, by_module) in own
-            is_pure = found.package in sys.stdlib_module_names and found.package not in IMPURE
+            is_pure = found.package in {*sys.stdlib_module_names, "humanize"} and found.package not in IMPURE
             if not is_own and not is_pure:
                 yield Breach(source.path, chain[0].line, f"the state machine must not import {_story(chain)}")
 

@@ -193,8 +193,8 @@ def _conclusion(plan: FederationPlan, assumed: PlanAssumptions) -> Iterator[str]
     yield f"This plan is for {counted(len(assumed.inputs.sites), 'site')} at rank {ranks}."
     if all(level.least_bytes for level in levels):
         yield (
-            f"On a GPU, a site needs about {_span([level.least_bytes for level in levels], _gibibytes)} of memory, or "
-            f"{_span([level.footprint.total_bytes for level in levels], _gibibytes)} for full speed."
+            f"On a GPU, a site needs about {_span([level.least_bytes for level in levels])} of memory, or "
+            f"{_span([level.footprint.total_bytes for level in levels])} for full speed."
         )
     if assumed.gpu:
         yield assumed.gpu.sentence
@@ -219,10 +219,6 @@ def _conclusion(plan: FederationPlan, assumed: PlanAssumptions) -> Iterator[str]
 
 def _span(sizes: Sequence[int], formatted: Callable[[int], str] = human_bytes) -> str:
     return " to ".join(dict.fromkeys(map(formatted, (min(sizes), max(sizes)))))
-
-
-def _gibibytes(size_bytes: int) -> str:
-    return f"{size_bytes / (1 << 30):.1f} GiB"
 
 
 def _header(plan: FederationPlan, assumed: PlanAssumptions) -> Text:

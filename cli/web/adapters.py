@@ -10,8 +10,6 @@ import subprocess
 import sys
 import tempfile
 import zipfile
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Lock
@@ -82,23 +80,21 @@ class ExportCache:
                 del self._exports[old]
             return offer
 
-    @contextmanager
-    def download(self, offer: ExportedAdapter) -> Iterator[IO[bytes]]:
-        """Export the adapter and yield its archive, one export at a time. Raises ExportFailed."""
+    def download(self, offer: ExportedAdapter) -> IO[bytes]:
+        """Export the adapter, one at a time, and return its open archive. Raises ExportFailed."""
         which = ["--round", str(number)] if (number := offer.report["round"]) else ["--initial"]
-        with tempfile.TemporaryFile(dir=self._folder.name) as file:
-            with self._exporting, tempfile.TemporaryDirectory(dir=self._folder.name) as inner:
-                folder = Path(inner) / offer.folder
-                try:
-                    self._run("raflora.cli.main", "export", str(folder), "--format", "json", *which)
-                except ExportFailed as error:  # a browser cannot add a flag
-                    command = f"run: raflora export FOLDER {' '.join(which)} --accept"
-                    raise ExportFailed(str(error).replace("add --accept", command)) from None
-                # Weights compress poorly, so the archive is not compressed.
-                with zipfile.ZipFile(file, "w") as archive:
-                    for part in sorted(folder.rglob("*")):
-                        archive.write(part, part.relative_to(inner))
-            yield file
+        with self._exporting, tempfile.TemporaryDirectory(dir=self._folder.name) as inner:
+            folder = Path(inner) / offer.folder
+            try:
+                self._run("raflora.cli.main", "export", str(folder), "--format", "json", *which)
+            except ExportFailed as error:  # a browser cannot add a flag
+                command = f"run: raflora export FOLDER {' '.join(which)} --accept"
+                raise ExportFailed(str(error).replace("add --accept", command)) from None
+            # Weights compress poorly, so the archive is not compressed.
+            with zipfile.ZipFile(path := Path(inner) / offer.name, "w") as archive:
+                for part in sorted(folder.rglob("*")):
+                    archive.write(part, part.relative_to(inner))
+            return path.open("rb")
 
     def close(self) -> None:
         """Delete the temporary folder."""

@@ -1,7 +1,6 @@
 """The history of finished rounds: chart data in memory, and each client's contributions in a database on disk.
 
-The database file is anonymous and disappears with the process, so no federation data is left behind. One thread writes
-and many threads read.
+The database file is anonymous and disappears with the process, so no federation data is left behind.
 """
 
 import json
@@ -9,7 +8,6 @@ import sqlite3
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
-from threading import Lock
 from typing import Any
 
 from raflora.cli.web.curves import curve_point, round_seconds, scores_in
@@ -64,14 +62,13 @@ class History:
     """The finished rounds. They are added in order, and the latest is added again after its evaluation."""
 
     def __init__(self) -> None:
-        self._lock = Lock()
         self._points: dict[int, str] = {}  # JSON strings by round, in ascending order
         self._seconds: dict[int, float] = {}
         self._totals: dict[str, Total] = {}
         self._newest = _round_key(pb.RoundSummary())
         self.revision = 0  # incremented on every change
         # With an empty name, SQLite creates a private temporary file that disappears with the process.
-        self._database = sqlite3.connect("", check_same_thread=False, isolation_level=None)
+        self._database = sqlite3.connect("", isolation_level=None)
         self._database.executescript(f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -1000; {_TABLES}")
 
     @property
@@ -91,39 +88,34 @@ class History:
     def add(self, summary: pb.RoundSummary) -> None:
         """Store a round, replacing an earlier version of it."""
         point = json.dumps(curve_point(summary), separators=(",", ":"))
-        with self._lock:
-            self._count(summary)
-            self._points[summary.round] = point
-            self._seconds[summary.round] = round_seconds(summary)
-            self._database.execute("BEGIN")
-            self._database.executemany("INSERT OR REPLACE INTO part VALUES (?, ?, ?, ?)", self._parts_in(summary))
-            self._database.execute("COMMIT")
-            self._newest = _round_key(summary)
-            self.revision += 1
+        self._count(summary)
+        self._points[summary.round] = point
+        self._seconds[summary.round] = round_seconds(summary)
+        self._database.execute("BEGIN")
+        self._database.executemany("INSERT OR REPLACE INTO part VALUES (?, ?, ?, ?)", self._parts_in(summary))
+        self._database.execute("COMMIT")
+        self._newest = _round_key(summary)
+        self.revision += 1
 
     def recent_seconds(self) -> list[float]:
         """Return the durations of the most recent rounds."""
-        with self._lock:
-            return list(islice(reversed(self._seconds.values()), RECENT))
+        return list(islice(reversed(self._seconds.values()), RECENT))
 
     def points_after(self, number: int) -> str:
         """Return the chart data of all rounds after `number` as a JSON list."""
-        with self._lock:
-            return f"[{','.join(point for known, point in self._points.items() if known > number)}]"
+        return f"[{','.join(point for known, point in self._points.items() if known > number)}]"
 
     def parts_of_round(self, number: int) -> Iterator[dict[str, Any]]:
         """Return each client's contribution to a round, sorted by client ID."""
-        with self._lock:
-            rows = self._database.execute("SELECT * FROM part WHERE round = ?", (number,)).fetchall()
-            names = list(self._totals)
+        rows = self._database.execute("SELECT * FROM part WHERE round = ?", (number,)).fetchall()
+        names = list(self._totals)
         return (_contribution_json(*row) for row in sorted(rows, key=lambda row: names[row[1]]))
 
     def parts_of_client(self, client_id: str) -> Iterator[dict[str, Any]]:
         """Return a client's contributions, sorted by round."""
-        with self._lock:
-            total = self._totals.get(client_id)
-            wanted = (total.number if total else -1,)
-            rows = self._database.execute("SELECT * FROM part WHERE client = ? ORDER BY round", wanted).fetchall()
+        total = self._totals.get(client_id)
+        wanted = (total.number if total else -1,)
+        rows = self._database.execute("SELECT * FROM part WHERE client = ? ORDER BY round", wanted).fetchall()
         return (_contribution_json(*row) for row in rows)
 
     def total_of(self, client_id: str) -> Total | None:

@@ -1,16 +1,29 @@
-"""The dashboard's HTTP responses: static files, and the federation's state as JSON."""
+"""The dashboard's HTTP responses: static files, the federation's state as JSON, and the adapter's download."""
 
 import gzip
 import json
-from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import asdict, dataclass
-from hashlib import sha256
+import re
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import asdict
+from functools import lru_cache, partial
+from http import HTTPStatus
+from mimetypes import guess_type
+from os import SEEK_END
 from pathlib import Path
-from threading import Lock
-from typing import Any
+from typing import IO, Any
+
+from starlette.applications import Starlette
+from starlette.datastructures import QueryParams
+from starlette.middleware import Middleware
+from starlette.middleware.base import BaseHTTPMiddleware, RequestResponseEndpoint
+from starlette.requests import Request
+from starlette.responses import JSONResponse, PlainTextResponse, RedirectResponse, Response, StreamingResponse
+from starlette.routing import Route
 
 from raflora.cli.reports.data_text import data_text_of
+from raflora.cli.web.access_check import AccessCheck, BrowserRequest, Verdict, host_of
+from raflora.cli.web.adapters import ExportCache, ExportFailed
 from raflora.cli.web.history import Total
 from raflora.cli.web.numbers import json_number
 from raflora.cli.web.overview import build_overview
@@ -18,38 +31,38 @@ from raflora.cli.web.state import DashboardState
 from raflora.v1 import status_pb2 as pb
 
 _FILES = Path(__file__).with_name("page")
-_TYPES = {
-    ".html": "text/html; charset=utf-8",
-    ".css": "text/css; charset=utf-8",
-    ".js": "text/javascript; charset=utf-8",
-    ".svg": "image/svg+xml",
+_REFUSALS = {
+    Verdict.WRONG_NAME: (
+        HTTPStatus.MISDIRECTED_REQUEST,
+        "Unknown host name. Start `raflora web` with --url set to the URL that you entered.",
+    ),
+    Verdict.STRANGER: (HTTPStatus.FORBIDDEN, "Cross-origin requests are not allowed."),
+    Verdict.LOG_IN: (
+        HTTPStatus.UNAUTHORIZED,
+        "Login required. Open the URL that `raflora web` printed at startup, which includes the login token.",
+    ),
 }
-_JSON = "application/json"
+_GZIP_CODINGS = ("gzip", "x-gzip")
+_WEIGHT = re.compile(r"\s*q\s*=\s*(0(?:\.\d*)?|1(?:\.0*)?)\s*")
+_SENT_BYTES = 1 << 18
 _MAX_CACHED = 8  # cached responses, shared by all browsers
 _GZIP_LEVEL = 3  # this gzip level reduces a response to a fifth in a few milliseconds
 
 Query = Mapping[str, str]
 
 
-@dataclass(frozen=True)
-class CachedResponse:
-    """A compressed response body and its version, which is used as the ETag."""
+class Dashboard:
+    """The dashboard's routes. Each version of a response is built once, for any number of browsers."""
 
-    content_type: str
-    body: bytes  # gzip
-    edition: str
-
-
-class ResponseCache:
-    """A response cache that builds each version of a response once, for any number of browsers."""
-
-    def __init__(self, board: DashboardState) -> None:
+    def __init__(self, board: DashboardState, adapters: ExportCache, *, url: str, token: str) -> None:
         self._board = board
-        self._lock = Lock()
-        self._cache: OrderedDict[tuple[str, str], CachedResponse] = OrderedDict()
-        self._files = {f"/{path.name}": _static_response(path) for path in _FILES.iterdir() if path.suffix in _TYPES}
-        self._files["/"] = self._files["/index.html"]
-        self._routes: Mapping[str, Callable[[Query], str]] = {
+        self._adapters = adapters
+        self._access = AccessCheck(frozenset({host_of(url)}), token)
+        self._is_secure = url.startswith("https:")  # to this server, or to a reverse proxy in front of it
+        self._compressed = lru_cache(_MAX_CACHED)(self._compress)
+        self._views: Mapping[str, Callable[[Query], str]] = {
+            **{f"/{file.name}": partial(_static_file, file.name) for file in _FILES.iterdir()},
+            "/": partial(_static_file, "index.html"),
             "/api/now": lambda _: self._now(),
             "/api/rounds": self._rounds,
             "/api/round": self._round,
@@ -59,32 +72,73 @@ class ResponseCache:
                 asdict(data_text_of(board.data)) if board.data and board.data.sites else {}
             ),
         }
+        self.application = Starlette(
+            routes=[
+                *(Route(path, self._view) for path in self._views),
+                Route("/api/adapter", self._describe_adapter),
+                Route("/adapter.zip", self._download_adapter),
+            ],
+            middleware=[Middleware(BaseHTTPMiddleware, dispatch=self._admit)],
+            exception_handlers={ExportFailed: lambda _, error: _text(HTTPStatus.SERVICE_UNAVAILABLE, str(error))},
+        )
 
-    def edition(self, path: str) -> str:
-        """Return the current version of the response for a path, or an empty string if the path is unknown."""
-        if path in self._files:
-            return self._files[path].edition
-        return f"{self._board.past}-{self._board.version}" if path in self._routes else ""
+    async def _admit(self, request: Request, respond: RequestResponseEndpoint) -> Response:
+        header = request.headers.get
+        is_foreign = header("Sec-Fetch-Site") == "cross-site" and header("Sec-Fetch-Mode") != "navigate"
+        fields = header("Host", ""), header("Origin", ""), header("Cookie", ""), request.query_params.get("token", "")
+        match self._access.admit(BrowserRequest(*fields, is_foreign=is_foreign)):
+            case Verdict.COME_IN:
+                return await respond(request)
+            case Verdict.TAKE_THE_COOKIE:
+                secure = "; Secure" if self._is_secure else ""
+                cookie = f"{self._access.cookie}={self._access.token}; Path=/; HttpOnly; SameSite=Lax{secure}"
+                return RedirectResponse("/", HTTPStatus.SEE_OTHER, {"Set-Cookie": cookie})
+            case refused:
+                return _text(*_REFUSALS[refused])
 
-    def answer(self, path: str, query: Query) -> CachedResponse:
-        """Return the current response for a known path."""
-        if path in self._files:
-            return self._files[path]
-        key = (path, json.dumps(query, sort_keys=True))
-        edition = self.edition(path)
-        with self._lock:
-            cached = self._cache.get(key)
-            if cached is None or cached.edition != edition:
-                cached = self._build(path, query, edition)
-                self._cache[key] = cached
-            self._cache.move_to_end(key)
-            while len(self._cache) > _MAX_CACHED:
-                self._cache.popitem(last=False)
-            return cached
+    async def _view(self, request: Request) -> Response:
+        path = request.scope["path"]
+        is_state = path.startswith("/api/")
+        edition = f"{self._board.past}-{self._board.version * is_state}"
+        use_gzip = wants_gzip(",".join(request.headers.getlist("Accept-Encoding")))
+        headers = {
+            "Age": str(int(time.monotonic() - self._board.heard_at)),  # it grows while the body stays the same
+            "ETag": f'"{edition}"' if use_gzip else f'"{edition}-plain"',
+            "Vary": "Accept-Encoding",
+        }
+        if request.headers.get("If-None-Match") == headers["ETag"]:
+            return Response(None, HTTPStatus.NOT_MODIFIED, headers)
+        body = self._compressed(path, str(request.query_params), edition)
+        headers |= {"Content-Encoding": "gzip"} if use_gzip else {}
+        media_type = "application/json" if is_state else guess_type(path)[0] or "text/html"
+        return Response(body if use_gzip else gzip.decompress(body), headers=headers, media_type=media_type)
 
-    def _build(self, path: str, query: Query, edition: str) -> CachedResponse:
-        body = self._routes[path](query)
-        return CachedResponse(_JSON, gzip.compress(body.encode(), _GZIP_LEVEL), edition)
+    def _compress(self, path: str, query: str, _edition: str) -> bytes:
+        return gzip.compress(self._views[path](QueryParams(query)).encode(), _GZIP_LEVEL)
+
+    def _describe_adapter(self, request: Request) -> Response:
+        best = request.query_params.get("best") == "1"
+        status = self._board.status
+        digest = "" if status is None else status.best.digest if best else status.adapter_digest
+        if status is None or not digest or not status.last_round.round:
+            return _text(HTTPStatus.NOT_FOUND, "No adapter is published yet.")
+        is_evaluated = digest != status.last_round.adapter_digest or bool(status.last_round.evaluations)
+        export = self._adapters.export(digest, status.federation, best=best, is_evaluated=is_evaluated)
+        body = {key: export.report[key] for key in ("round", "rank", "base_model", "warnings", "privacy")}
+        body |= {"digest": export.digest, "name": export.name, "size": export.report["size_bytes"], "load": export.load}
+        return JSONResponse(body)
+
+    def _download_adapter(self, request: Request) -> Response:
+        export = self._adapters.kept(request.query_params.get("digest", ""))
+        if export is None:
+            return _text(HTTPStatus.NOT_FOUND, "This download is no longer available. Reload the page.")
+        headers = {"Content-Type": "application/zip", "Content-Disposition": f'attachment; filename="{export.name}"'}
+        if request.method == "HEAD":  # which must not cause an export
+            return StreamingResponse((), headers=headers)
+        archive = self._adapters.download(export)
+        return StreamingResponse(
+            _parts_of(archive), headers=headers | {"Content-Length": str(archive.seek(0, SEEK_END))}
+        )
 
     def _now(self) -> str:
         board = self._board
@@ -114,6 +168,35 @@ class ResponseCache:
         return _as_list(self._board.history.parts_of_client(query.get("id", "")))
 
 
+def wants_gzip(accepted: str) -> bool:
+    """Return whether an Accept-Encoding header prefers gzip (RFC 9110, section 12.5.3).
+
+    A client that sends no such header may be a script that cannot decompress, so it gets an uncompressed response.
+    """
+    weights: dict[str, float] = {}
+    for entry in accepted.lower().split(","):
+        coding, has_weight, weight = entry.partition(";")
+        found = _WEIGHT.fullmatch(weight)
+        weights[coding.strip()] = float(found[1]) if found else float(not has_weight)  # a malformed weight counts as 0
+    gzip_weight = max((weights[coding] for coding in _GZIP_CODINGS if coding in weights), default=weights.get("*", 0.0))
+    return gzip_weight > 0 and gzip_weight >= weights.get("identity", 0.0)
+
+
+def _static_file(name: str, _: Query) -> str:
+    return (_FILES / name).read_text(encoding="utf-8")
+
+
+def _text(status: HTTPStatus, message: str) -> Response:
+    return PlainTextResponse(f"{message}\n", status)
+
+
+def _parts_of(archive: IO[bytes]) -> Iterator[bytes]:
+    with archive:
+        archive.seek(0)
+        while part := archive.read(_SENT_BYTES):
+            yield part
+
+
 def _as_json(content: Mapping[str, Any]) -> str:
     return json.dumps(content, separators=(",", ":"), allow_nan=False)
 
@@ -121,11 +204,6 @@ def _as_json(content: Mapping[str, Any]) -> str:
 def _as_list(items: Iterable[Mapping[str, Any]]) -> str:
     """Serialize the items one at a time, because many small strings take less memory than as many dicts."""
     return f"[{','.join(map(_as_json, items))}]"
-
-
-def _static_response(file: Path) -> CachedResponse:
-    content = file.read_bytes()
-    return CachedResponse(_TYPES[file.suffix], gzip.compress(content), sha256(content).hexdigest()[:16])
 
 
 def _number_in(query: Query, name: str) -> int:

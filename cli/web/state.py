@@ -1,4 +1,4 @@
-"""The latest known state of the federation, written by the follower and read by the request threads."""
+"""The latest known state of the federation, written by the follower and read by the routes."""
 
 import secrets
 import time
@@ -11,19 +11,16 @@ from raflora.v1 import status_pb2 as pb
 
 @dataclass
 class DashboardState:
-    """The dashboard's shared state. Fields are replaced whole, so other threads see the old or the new value."""
+    """The dashboard's shared state."""
 
     status: pb.FederationStatus | None = None  # None until the coordinator is first reached
     heard_at: float = field(default_factory=time.monotonic)  # when the last status arrived
     trouble: str = "The coordinator has not responded yet."  # why no updates arrive; empty while connected
     clients: Sequence[pb.ClientSummary] = ()
     history: History = field(default_factory=History)
-    past: str = ""  # identifies the history, and changes when the history is reset
+    past: str = field(default_factory=lambda: secrets.token_hex(4))  # changes when the history is reset
     version: int = 0  # incremented on every change
-    data: pb.DataReport | None = None  # None if the coordinator has no data report
-
-    def __post_init__(self) -> None:
-        self.past = secrets.token_hex(4)
+    data: pb.DataReport | None = None
 
     def hear(self, status: pb.FederationStatus) -> None:
         """Store the latest status and clear the connection error."""

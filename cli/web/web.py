@@ -21,7 +21,7 @@ from raflora.common.transport.channel import is_loopback
 CERTIFICATE_DAYS = 397.0  # the longest validity that browsers accept; restart the dashboard once a year
 _ANYWHERE = frozenset({"0.0.0.0", "::"})  # noqa: S104 - only compared with --listen, never a default
 
-# glibc settings: use one arena, because every request has its own thread, and release large blocks immediately.
+# glibc settings: use one arena for all threads, and release large blocks immediately.
 _ALLOCATOR = {"MALLOC_ARENA_MAX": "1", "MALLOC_MMAP_THRESHOLD_": "65536", "MALLOC_TRIM_THRESHOLD_": "65536"}
 
 

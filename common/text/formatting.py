@@ -1,6 +1,6 @@
-"""Formatting of untrusted text and byte counts for terminals, logs and gRPC statuses. This module has no imports."""
+"""Formatting of untrusted text and byte counts for terminals, logs and gRPC statuses."""
 
-_KIBI = 1024
+from humanize import naturalsize
 
 
 def plain(text: str, max_chars: int) -> str:
@@ -15,11 +15,4 @@ def plain(text: str, max_chars: int) -> str:
 
 def human_bytes(size_bytes: int) -> str:
     """Format a byte count in binary units: 1536 -> "1.5 KiB", 24 << 30 -> "24.0 GiB"."""
-    if size_bytes < _KIBI:
-        return f"{size_bytes} B"
-    size = size_bytes / _KIBI
-    for unit in ("KiB", "MiB", "GiB"):
-        if size < _KIBI:
-            return f"{size:.1f} {unit}"
-        size /= _KIBI
-    return f"{size:.1f} TiB"
+    return naturalsize(size_bytes, binary=True)

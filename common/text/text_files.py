@@ -1,27 +1,21 @@
-"""Reading of text files in UTF-8 or UTF-16, with or without a byte order mark (BOM), optionally with gzip or zstd.
+"""Reading of text files in UTF-8 or UTF-16, with or without a byte order mark (BOM), optionally compressed.
 
 All user-supplied text files are opened here, so data, settings and lists of names accept the same formats.
 """
 
 import codecs
-import gzip
-import zlib
-from functools import partial
-from importlib.util import find_spec
-from io import BufferedReader, RawIOBase, TextIOWrapper, UnsupportedOperation
+from collections.abc import Iterator
+from contextlib import contextmanager
+from io import TextIOWrapper
 from pathlib import Path
 from shlex import quote
 from typing import Any, BinaryIO, TextIO
 
-_PACKED = b"\x1f\x8b"  # gzip's first two bytes
-_ZSTD = (b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18")  # a frame, and the skippable one with which pzstd begins
+_PZSTD = b"\x50\x2a\x4d\x18"  # the skippable frame with which pzstd begins, and which xopen does not know
 # The magic bytes of files that are not text, with a description and a remedy for each.
 _NO_TEXT = {
     b"PK\x03\x04": "an Excel workbook or another zip file; give a workbook the extension .xlsx, or unpack it",
     b"\xd0\xcf\x11\xe0": "an Excel workbook; save it as .xlsx or as CSV UTF-8",
-    b"BZh9": "compressed with bzip2; decompress it, or use gzip",
-    b"\xfd7zXZ": "compressed with xz; decompress it, or use gzip",
-    b"\x28\xb5\x2f\xfd": "compressed with zstd; decompress it, or use gzip",
     b"PAR1\x15": "a parquet file; give it the extension .parquet",
     b"version https://git-lfs": "a Git LFS pointer; `git lfs pull` fetches the file itself",
     b"%PDF-": "a PDF; save its content as text",
@@ -34,6 +28,7 @@ _BOMS = {
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
+_CODEC_ERRORS = ("error", "IsalError", "BadGzipFile", "LZMAError", "ZstdError")
 _SNIFF_BYTES = 4096  # bytes used to detect the encoding
 # The encodings of Western Windows, Excel on a Mac, DOS and sqlcmd, Russian Windows and Chinese Windows.
 _LEGACY = ("windows-1252", "macintosh", "cp850", "windows-1251", "gb18030")
@@ -68,36 +63,31 @@ def encoding_of(start: bytes) -> str:
     return "utf-16-be" if big else "utf-16-le"
 
 
-def open_text(path: Path, newline: str | None = None) -> TextIO:
-    """Open a text file in its detected encoding, decompressing it if necessary.
-
-    Raises OSError or NoText. Later reads raise EOFError or zlib.error if a gzip file is truncated or corrupt.
-    """
-    file, start = _open(path)
-    if found := describe_binary_format(start):
-        file.close()
-        raise NoText(f"not text, but {found}")
-    return TextIOWrapper(file, encoding=encoding_of(start), newline=newline)
+@contextmanager
+def open_text(path: Path, newline: str | None = None) -> Iterator[TextIO]:
+    """Open a text file in its encoding, decompressing it if necessary. Raises OSError or NoText, also on reading."""
+    with _decompressed(path) as (file, start):
+        if found := describe_binary_format(start):
+            raise NoText(f"not text, but {found}")
+        try:
+            with TextIOWrapper(file, encoding=encoding_of(start), newline=newline) as text:
+                yield text
+        except UnicodeDecodeError:
+            raise NoText(_undecodable(path)) from None
 
 
 def read_text(path: Path) -> str:
     """Read a small text file completely. Raises OSError or NoText."""
-    try:
-        with open_text(path) as file:
-            text = file.read(_MOST_CHARACTERS + 1)
-    except UnicodeDecodeError:
-        raise NoText(undecodable(path)) from None
-    except (EOFError, zlib.error):
-        raise NoText("a truncated or corrupt gzip file") from None
+    with open_text(path) as file:
+        text = file.read(_MOST_CHARACTERS + 1)
     if len(text) > _MOST_CHARACTERS:
         raise NoText(f"longer than {_MOST_CHARACTERS:,} characters, the limit for this kind of file")
     return text
 
 
-def undecodable(path: Path) -> str:
+def _undecodable(path: Path) -> str:
     """Explain a decoding failure: where the file is not UTF-8, how that reads in legacy encodings, and what to do."""
-    file, start = _open(path)
-    with file:
+    with _decompressed(path) as (file, start):
         encoding = encoding_of(start)
         if not encoding.startswith("utf-8"):
             return f"{encoding.upper()}, but invalid or truncated; save it as UTF-8"
@@ -109,51 +99,22 @@ def undecodable(path: Path) -> str:
     return "not UTF-8, or truncated"
 
 
-def _open(path: Path) -> tuple[BinaryIO, bytes]:
-    """Open the file as a decompressed binary stream, and return it with a peek at its first bytes."""
-    file: Any = path.open("rb")  # the caller closes it
-    if file.peek(len(_PACKED)).startswith(_PACKED):
-        file.close()
-        file = gzip.open(path)  # noqa: SIM115
-    elif file.peek().startswith(_ZSTD) and find_spec("pyarrow"):
-        file.close()
-        file = BufferedReader(_ZstdFile(path))
-    return file, file.peek(_SNIFF_BYTES)[:_SNIFF_BYTES]
+@contextmanager
+def _decompressed(path: Path) -> Iterator[tuple[BinaryIO, bytes]]:
+    """Yield the file's content as a stream, and a peek at its first bytes."""
+    from xopen import xopen  # noqa: PLC0415 - slow to import
 
-
-class _ZstdFile(RawIOBase):
-    """Arrow's decompressing stream, with the rewinding that the readers need."""
-
-    def __init__(self, path: Path) -> None:
-        import pyarrow  # noqa: PLC0415 # only a worker's installation has it
-
-        self._open = partial(pyarrow.input_stream, path, compression="zstd")
-        self._stream = self._open()
-        self._position = 0
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def tell(self) -> int:
-        return self._position
-
-    def seek(self, offset: int, whence: int = 0) -> int:
-        if offset or whence:
-            raise UnsupportedOperation("a zstd file can only be rewound")
-        self._stream = self._open()
-        self._position = 0
-        return 0
-
-    def readinto(self, buffer: Any) -> int:
+    # xopen would trust a name, but browsers unpack a download and leave its extension.
+    with path.open("rb") as named, open(named.fileno(), "rb", closefd=False) as raw:
+        file: Any = xopen(raw, "rb", threads=0, format="zst" if raw.peek().startswith(_PZSTD) else None)
         try:
-            count = int(self._stream.readinto(buffer))
-        except OSError as error:
-            raise NoText(f"cannot be decompressed ({error}); copy it again, or unpack it with `zstd -d`") from None
-        self._position += count
-        return count
+            with file:
+                yield file, file.peek(_SNIFF_BYTES)[:_SNIFF_BYTES]
+        except Exception as error:
+            # Each codec has an error class of its own, and which codecs xopen uses depends on the platform.
+            if isinstance(error, EOFError) or type(error).__name__ in _CODEC_ERRORS:
+                raise NoText(f"cannot be decompressed ({error}); copy it again") from None
+            raise
 
 
 def _readings(line: bytes, place: int) -> str:

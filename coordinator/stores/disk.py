@@ -15,6 +15,7 @@ from pathlib import Path
 import structlog
 
 from raflora.common.errors import TooBusy
+from raflora.common.text.formatting import human_bytes
 
 MEASURE_SECONDS = 30.0
 KEPT_SECONDS = 300.0  # a silent sender's reservation lapses after this time, since others may need the space
@@ -43,18 +44,19 @@ class DiskLimits:
 def refusal_of(limits: DiskLimits, room: DiskUsage, size_bytes: int) -> str:
     """Return why an upload of this size would exceed a limit, or an empty string if it fits."""
     wanted = room.awaited_bytes + size_bytes + room.expanded_bytes
-    needs = _human(size_bytes)
+    needs = human_bytes(size_bytes)
+    awaited = human_bytes(room.awaited_bytes)
     if room.expanded_bytes:
-        needs += f", plus {_human(room.expanded_bytes)} to expand the round's updates"
+        needs += f", plus {human_bytes(room.expanded_bytes)} to expand the round's updates"
     if limits.disk_bytes is not None and room.used_bytes + wanted > limits.disk_bytes:
         return (
-            f"the state folder holds {_human(room.used_bytes)}, open uploads will add {_human(room.awaited_bytes)} "
-            f"and this one {needs}, but limits.disk_bytes is {_human(limits.disk_bytes)}"
+            f"the state folder holds {human_bytes(room.used_bytes)}, open uploads will add {awaited} "
+            f"and this one {needs}, but limits.disk_bytes is {human_bytes(limits.disk_bytes)}"
         )
     if room.free_bytes - wanted < limits.min_free_bytes:
         return (
-            f"the disk has {_human(room.free_bytes)} left, open uploads will take {_human(room.awaited_bytes)} and "
-            f"this one {needs}, but limits.min_free_bytes keeps {_human(limits.min_free_bytes)} free"
+            f"the disk has {human_bytes(room.free_bytes)} left, open uploads will take {awaited} and "
+            f"this one {needs}, but limits.min_free_bytes keeps {human_bytes(limits.min_free_bytes)} free"
         )
     return ""
 
@@ -172,9 +174,3 @@ def _bytes_below(folder: Path) -> int:
                 continue  # deleted during the scan
             seen[(found.st_dev, found.st_ino)] = found.st_size
     return sum(seen.values())
-
-
-def _human(size_bytes: int) -> str:
-    if size_bytes < 1 << 20:
-        return f"{size_bytes} bytes"
-    return f"{size_bytes / (1 << 20):.1f} MiB" if size_bytes < 1 << 30 else f"{size_bytes / (1 << 30):.2f} GiB"

@@ -195,7 +195,7 @@ def test_a_round_shows_the_measured_metrics(metrics: dict[str, float], told: str
     with screen_into(shown) as screen:
         screen.round_ended(status_pb2.RoundSummary(round=1, federated_metrics=metrics), finished())
     line = " ".join(shown.getvalue().splitlines()[0].split())
-    assert line == f"round 1/20 0/2 workers {told} up 0 B down 0 B 0.0 s".replace("  ", " ")
+    assert line == f"round 1/20 0/2 workers {told} up 0 Bytes down 0 Bytes 0.0 s".replace("  ", " ")
 
 
 def test_an_evaluator_is_not_counted_as_a_missing_worker_and_its_scores_get_a_line() -> None:

@@ -4,9 +4,12 @@ import asyncio
 import gzip
 import io
 import json
+import socket
 import ssl
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import partial
 from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
 from pathlib import Path
 from typing import Any
@@ -19,11 +22,15 @@ from coordinators import serving as coordinating
 from safetensors.numpy import load
 from web_page import PageProcess, federation, web
 
+from raflora.cli.admin.authority import open_authority
 from raflora.cli.main import main
 from raflora.cli.support.connection import Connection
 from raflora.cli.web.adapters import ExportCache
 from raflora.cli.web.follower import CoordinatorEndpoint
+from raflora.cli.web.server import MAX_BROWSERS, MAX_REQUEST_BYTES
 from raflora.cli.web.web import DashboardOptions, settings_for
+from raflora.common.system.durable import write_durably
+from raflora.coordinator.identity.server_certificates import IssuedCertificates
 
 pytestmark = pytest.mark.search
 
@@ -199,3 +206,35 @@ def test_unsafe_or_contradictory_flags_are_refused(
 ) -> None:
     assert main(["web", *flags]) == 2
     assert sentence in capsys.readouterr().err
+
+
+def test_a_renewed_certificate_is_served_and_a_broken_one_is_not(tmp_path: Path) -> None:
+    file = tmp_path / "page.pem"
+
+    def issue(name: str) -> ssl.SSLContext:
+        assert main(["init", str(tmp_path / name), "--name", "localhost"]) == 0
+        authority = open_authority(tmp_path / name / "authority").issuer.authority
+        pem = IssuedCertificates(authority, ["127.0.0.1"], 86_400)()
+        write_durably(file, pem.certificate + pem.key)
+        return ssl.create_default_context(cafile=tmp_path / name / "authority" / "ca.pem")
+
+    first = issue("first")
+    with serving(Canned()) as address, web(address, f"--page-certificate={file}", f"--page-key={file}") as page:
+        assert get(page, "/", tls=first)[0].status == 200
+        second = issue("second")
+        assert get(page, "/", tls=second)[0].status == 200
+        write_durably(file, b"half a certificate")
+        assert get(page, "/", tls=second)[0].status == 200
+
+
+def test_oversized_requests_and_too_many_connections_are_refused() -> None:
+    with serving(Canned()) as address, web(address) as page, ExitStack() as held:
+        where = urlsplit(page.url)
+        connect = partial(socket.create_connection, (where.hostname, where.port), SECONDS)
+        with connect() as large:
+            large.sendall(b"GET /".ljust(MAX_REQUEST_BYTES + 1, b"a"))
+            assert large.recv(100).startswith(b"HTTP/1.1 400")
+        idle = [held.enter_context(connect()) for _ in range(MAX_BROWSERS)]
+        assert get(page, "/")[0].status == 503
+        assert {each.recv(1) for each in idle} == {b""}, "the server ends connections that send nothing"
+        assert get(page, "/")[0].status == 200

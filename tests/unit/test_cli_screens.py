@@ -43,7 +43,7 @@ def test_the_status_screen_shows_round_clients_energies_and_forecast() -> None:
     assert f"1-2 {'█' * 36} 90.0 % 2 clients" in lines
     assert any(line.startswith("90.0 % of the energy within the smallest rank effective rank 3.2") for line in lines)
     assert any("accuracy 50.0 %" in line for line in lines)
-    assert any(line.startswith("2 of 2 clients connected adapter traffic: up 0 B, down 3.0 MiB") for line in lines)
+    assert any(line.startswith("2 of 2 clients connected adapter traffic: up 0 Bytes, down 3.0 MiB") for line in lines)
     assert lines[-1] == "Forecast: the energy above rank 2 would halve every 1.6 rounds"
 
 

@@ -22,11 +22,11 @@ OTHER = CONTENT[::-1]
     ("room", "size_bytes", "expected"),
     [
         (DiskUsage(used_bytes=60, free_bytes=1000), 40, ""),
-        (DiskUsage(used_bytes=61, free_bytes=1000), 40, "limits.disk_bytes is 100 bytes"),
-        (DiskUsage(used_bytes=30, free_bytes=1000, awaited_bytes=31), 40, "open uploads will add 31 bytes"),
+        (DiskUsage(used_bytes=61, free_bytes=1000), 40, "limits.disk_bytes is 100 Bytes"),
+        (DiskUsage(used_bytes=30, free_bytes=1000, awaited_bytes=31), 40, "open uploads will add 31 Bytes"),
         (DiskUsage(used_bytes=0, free_bytes=90), 40, ""),
-        (DiskUsage(used_bytes=0, free_bytes=89), 40, "limits.min_free_bytes keeps 50 bytes free"),
-        (DiskUsage(used_bytes=0, free_bytes=100, awaited_bytes=11), 40, "the disk has 100 bytes left"),
+        (DiskUsage(used_bytes=0, free_bytes=89), 40, "limits.min_free_bytes keeps 50 Bytes free"),
+        (DiskUsage(used_bytes=0, free_bytes=100, awaited_bytes=11), 40, "the disk has 100 Bytes left"),
     ],
 )
 def test_space_reserved_for_other_uploads_counts_as_used(room: DiskUsage, size_bytes: int, expected: str) -> None:
@@ -59,7 +59,7 @@ def test_concurrent_uploads_share_the_free_space(tmp_path: Path) -> None:
     bench = Bench(tmp_path, DiskLimits(min_free_bytes=10_000 - 2 * SIZE))
     bench.spool.begin("ada", DIGEST, SIZE)
     bench.spool.begin("bob", DIGEST, SIZE)
-    with pytest.raises(TooBusy, match=rf"client cem: no space for this upload: .* open uploads will take {2 * SIZE}"):
+    with pytest.raises(TooBusy, match=r"client cem: no space for this upload: .* open uploads will take 2.0 KiB"):
         bench.spool.begin("cem", DIGEST, SIZE)
     assert not list((tmp_path / "uploads").rglob("*/*3*"))[2:]  # no upload was started for cem
     assert "open uploads will take" in bench.disk.refusal
@@ -134,7 +134,7 @@ def test_a_refused_upload_keeps_the_previous_upload_of_the_client(tmp_path: Path
 def test_the_folder_is_scanned_periodically_and_not_for_each_upload(tmp_path: Path) -> None:
     bench = Bench(tmp_path, DiskLimits(disk_bytes=5_000))
     (tmp_path / "blobs" / "big").write_bytes(bytes(4_500))
-    with pytest.raises(TooBusy, match="the state folder holds 4500 bytes"):
+    with pytest.raises(TooBusy, match=r"the state folder holds 4\.4 KiB"):
         bench.spool.begin("ada", DIGEST, SIZE)
     (tmp_path / "blobs" / "big").unlink()
     with pytest.raises(TooBusy):
@@ -167,7 +167,7 @@ def test_uploads_continue_during_a_scan_and_their_bytes_are_counted(tmp_path: Pa
         may_end.set()
         walker.result()
     assert walks == [0, MEASURE_SECONDS]
-    with pytest.raises(TooBusy, match="the state folder holds 140 bytes"):
+    with pytest.raises(TooBusy, match="the state folder holds 140 Bytes"):
         disk.reserve("cem", 1, "client cem")
 
 

@@ -4,6 +4,7 @@ import gzip
 from pathlib import Path
 from typing import Any
 
+import pyarrow
 import pyarrow as pa
 import pytest
 from pyarrow import parquet
@@ -139,7 +140,7 @@ def test_read_errors_name_the_problem_and_the_fix(tmp_path: Path, name: str, con
 
 def test_a_truncated_gzip_file_is_reported(tmp_path: Path) -> None:
     (tmp_path / "a.csv.gz").write_bytes(gzip.compress(b"text,label\nhi,card\n" * 99)[:-20])
-    with pytest.raises(DataError, match=r"a\.csv\.gz: the gzip file is truncated or corrupt"):
+    with pytest.raises(DataError, match=r"a\.csv\.gz: cannot be decompressed \(.*\); copy it again"):
         pairs(tmp_path / "a.csv.gz")
 
 
@@ -330,3 +331,18 @@ def test_a_conll_file_without_clear_columns_is_refused(tmp_path: Path, content: 
     (tmp_path / "a.conll").write_text(content)
     with pytest.raises(DataError, match=message):
         list(read_rows(tmp_path / "a.conll"))
+
+
+def test_the_content_and_not_the_name_says_how_a_file_is_compressed(tmp_path: Path) -> None:
+    content = b"text,label\nhi,card\n"
+    skippable_frame = b"\x50\x2a\x4d\x18" + bytes(4)
+    (tmp_path / "unpacked by a browser.csv.gz").write_bytes(content)
+    (tmp_path / "by pzstd.csv.zstd").write_bytes(skippable_frame + pyarrow.compress(content, "zstd", asbytes=True))
+    assert [pairs(path) for path in tmp_path.iterdir()] == [[("hi", "card")]] * 2
+
+
+@pytest.mark.parametrize("start", [gzip.compress(b"")[:10], b"\x28\xb5\x2f\xfd", b"\xfd7zXZ\0"])
+def test_a_corrupt_compressed_file_is_reported(tmp_path: Path, start: bytes) -> None:
+    (tmp_path / "a.csv").write_bytes(start + b"\xff" * 99)
+    with pytest.raises(DataError, match=r"a\.csv: cannot be decompressed"):
+        pairs(tmp_path / "a.csv")

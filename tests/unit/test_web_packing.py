@@ -2,7 +2,7 @@
 
 import pytest
 
-from raflora.cli.web.server import wants_gzip
+from raflora.cli.web.responses import wants_gzip
 
 
 @pytest.mark.parametrize(

@@ -1,12 +1,11 @@
 """The entry point for reading a data file as rows. All code that reads data uses it, including the preflight checks."""
 
-import zlib
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from os.path import splitext
 from pathlib import Path
 
-from raflora.common.text.text_files import NoText, undecodable
+from raflora.common.text.text_files import NoText
 from raflora.worker.readers.conll_rows import conll_rows
 from raflora.worker.readers.csv_rows import csv_lines, csv_rows
 from raflora.worker.readers.json_rows import json_lines, json_rows
@@ -74,9 +73,5 @@ def named_errors(path: Path) -> Iterator[None]:
         yield
     except OSError as error:
         raise DataError(f"{path.absolute()}: cannot be read: {error.strerror or error}") from None
-    except (EOFError, zlib.error):
-        raise DataError(f"{path}: the gzip file is truncated or corrupt; copy it again") from None
-    except UnicodeDecodeError:
-        raise DataError(f"{path}: {undecodable(path)}") from None
     except NoText as error:
         raise DataError(f"{path}: {error}") from None

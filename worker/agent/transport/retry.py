@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TypeVar
 
 import structlog
+from tenacity import AsyncRetrying, retry_if_exception
 
 from raflora.common.errors import RafloraError, TooBusy, Unavailable
 from raflora.worker.agent.auth.identity import touch_alive
@@ -78,24 +79,31 @@ class Retrier:
         Transient errors (no connection, an overloaded coordinator, an internal error) are retried indefinitely. Any
         other error from the coordinator is raised.
         """
-        failures = 0
-        while True:
-            try:
-                answer = await (operation() if self._lost_since is None else self._reminding(operation))
-            except RafloraError as error:
-                if not is_transient(error):
-                    self.made()
-                    raise
+        retrying = AsyncRetrying(
+            retry=retry_if_exception(lambda error: isinstance(error, RafloraError) and is_transient(error)),
+            wait=lambda attempt: pause_seconds(attempt.attempt_number, self._clock.chance()),
+            sleep=self._sleep,
+        )
+        return await retrying(self._attempt, operation)
+
+    async def pause(self, failures: int) -> None:
+        """Back off before the next attempt."""
+        await self._sleep(pause_seconds(failures, self._clock.chance()))
+
+    async def _attempt(self, operation: Callable[[], Awaitable[Answer]]) -> Answer:
+        try:
+            answer = await (operation() if self._lost_since is None else self._reminding(operation))
+        except RafloraError as error:
+            if is_transient(error):
                 self.lost(error)
             else:
                 self.made()
-                return answer
-            failures += 1
-            await self.pause(failures)
+            raise
+        self.made()
+        return answer
 
-    async def pause(self, failures: int) -> None:
-        """Back off before the next attempt, logging periodic reminders while the coordinator is unreachable."""
-        left = pause_seconds(failures, self._clock.chance())
+    async def _sleep(self, left: float) -> None:
+        """Wait so many seconds, logging periodic reminders while the coordinator is unreachable."""
         while self._lost_since is not None and left > (until := max(0.0, self._until_reminder())):
             await self._clock.sleep(until)
             left -= until
