@@ -16,7 +16,6 @@ Results are appended to a file as they arrive, and a later run omits those that 
 """
 
 import argparse
-import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -153,7 +152,7 @@ def _private_adapter(bed: Testbed, privacy: PrivacySection, sample: int = 0) -> 
     settings = preset_settings("init-private", TASK, bed.work.spec.largest_rank)
     settings["adapter"]["target_modules"] = ["all-linear"]
     settings["model"] = {"base_model": "testbed", "task": TASK}
-    settings["rounds"] = tomllib.loads(private_rounds(0)) | {"evaluate_every": 0, "min_clients": len(bed.sites)}
+    settings["rounds"] = private_rounds(0) | {"evaluate_every": 0, "min_clients": len(bed.sites)}
     config = CoordinatorConfig.model_validate({"name": "testbed", **settings})
     work: Any = bed.work
     if sample:

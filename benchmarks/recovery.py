@@ -15,14 +15,13 @@ import re
 import subprocess
 import sys
 import tempfile
-import tomllib
 from contextlib import closing
 from dataclasses import MISSING, fields, replace
 from pathlib import Path
 from typing import Any
 
 from raflora.common.telemetry.metric_names import LOSS
-from raflora.coordinator.defaults import default_sections
+from raflora.coordinator.defaults import default_settings
 from raflora.coordinator.federation.rounds import Evaluation, RoundRecord
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Recovery
@@ -93,8 +92,8 @@ def first_rollback(journal: Path) -> str | None:
     name = json.loads((journal.parents[3] / "experiment.json").read_text())["name"]
     settings = json.loads((journal.parent / "settings.json").read_text())
     training = Training(**{f.name: settings["training"][f.name] for f in fields(Training) if f.default is MISSING})
-    defaults = default_sections("core" if settings["method"]["name"] == "core" else "raflora")
-    recovery = Recovery(3, tomllib.loads(defaults["training"])["learning_rate"], clips_updates=True)
+    defaults = default_settings(method="core" if settings["method"]["name"] == "core" else "raflora")
+    recovery = Recovery(3, defaults["training"]["learning_rate"], clips_updates=True)
     with closing(SqlJournal(f"sqlite:///{journal}")) as opened:
         state = replay(name, opened).state
     if not state.history:

@@ -40,9 +40,8 @@ _LOGGED = {
 # Each release aggregates with its own defaults.
 _DEFAULTS = """
 import json, sys
-from raflora.common.recipe.defaults import RECIPE_5
-from raflora.coordinator.defaults import parsed, render
-print(json.dumps(parsed(render(RECIPE_5, masked=sys.argv[1] == "secure", per_rank=int(sys.argv[2])))))
+from raflora.coordinator.defaults import default_settings
+print(json.dumps(default_settings(task="causal-lm", masked=sys.argv[1] == "secure", per_rank=int(sys.argv[2]))))
 """
 
 

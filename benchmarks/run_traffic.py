@@ -17,7 +17,7 @@ from raflora.cli.planning.rounds import with_planned_rounds
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.recipe.defaults import LANGUAGE_MODEL, RECIPE_5, Defaults
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.defaults import parsed, render
+from raflora.coordinator.defaults import row_settings
 from raflora.coordinator.federation.state import Profile
 from raflora.coordinator.manifest import num_rounds_of
 
@@ -56,7 +56,7 @@ def spec_of(blocks: int, hidden_size: int = HIDDEN_SIZE) -> AdapterSpec:
 def config_of(row: Defaults, *, is_masked: bool, hidden_size: int = HIDDEN_SIZE) -> CoordinatorConfig:
     """Return the settings that `raflora init` writes for the whole model."""
     spec = spec_of(BLOCKS, hidden_size)
-    settings = parsed(render(row, masked=is_masked, narrowest_layer=spec.largest_rank, per_rank=spec.per_rank))
+    settings = row_settings(row, masked=is_masked, narrowest_layer=spec.largest_rank, per_rank=spec.per_rank)
     settings["adapter"]["global_rank"] = GLOBAL_RANK
     settings["adapter"]["target_modules"] = ["all-linear"]
     settings["model"] = {"base_model": "llama-3.1-8b", "task": "causal-lm"}

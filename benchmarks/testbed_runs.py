@@ -66,7 +66,7 @@ def manifest_of(bed: Testbed, kind: str, words: Sequence[str], global_rank: int)
     settings["adapter"]["target_modules"] = ["all-linear"]
     settings["model"] = {"base_model": "testbed", "task": TASK}
     settings["rounds"] = {"min_clients": min(3, len(bed.sites)), "passes": PASSES}
-    settings["rounds"] |= tomllib.loads(round_lengths(TASK)) if kind == "default" else {}
+    settings["rounds"] |= round_lengths(TASK) if kind == "default" else {}
     constants = []
     for name, change in tomllib.loads(
         "\n".join(word for word in words if "=" in word and not word.startswith(_THEN))

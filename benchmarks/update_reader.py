@@ -13,6 +13,7 @@ The arm `weights RECORDS RECORDS ...` trains the first planned round of sites of
 reads their sum under balanced weights and under weights by records, and counts the last site's names apart.
 """
 
+import json
 import random
 import re
 import tomllib
@@ -225,7 +226,7 @@ def weighted_sums(model: AdaptedModel, tokenizer: Any, names: Sequence[int], arm
     records = [record_of(tokenizer, name) for name in names[: sum(sizes)]]
     sites = _sites(sizes)
     work = _RecordingWork(model, records)
-    planned = [f"rounds.{line}" for line in round_lengths(_TASK).splitlines() if line]
+    planned = [f"rounds.{key}={json.dumps(value)}" for key, value in round_lengths(_TASK).items()]
     changes = [*planned, "training.freeze_token_layers=false"]
     setup = Setup(_manifest(work, len(sites), changes, is_one_round=False), sites, work)
     publish_next(setup, initialize_federation(setup).checkpoint)

@@ -420,11 +420,11 @@ def _put(content: dict[str, Any], keys: list[str], text: str, source: str, sourc
         place = place.setdefault(key, {})
         if not isinstance(place, dict):
             raise ConfigError(f"{source}: {key} is a value, not a section")
-    place[keys[-1]] = _value_of(text)
+    place[keys[-1]] = parse_value(text)
     sources[".".join(keys)] = source
 
 
-def _value_of(text: str) -> Any:
+def parse_value(text: str) -> Any:
     """Parse `text` as a TOML value (3, true, [2, 4], "x"), or return it unchanged if that fails."""
     try:
         return tomllib.loads(f"value = {text}")["value"]

@@ -1,11 +1,10 @@
-"""The settings behind an arm's `preset`: what `raflora init` writes, and what an earlier release wrote."""
+"""The settings behind an arm's `preset`: what `raflora init` writes, and two older sets to compare it with."""
 
-import tomllib
 from typing import Any, Literal, TypeAlias
 
 from raflora.common.recipe.defaults import RECIPE_5, Defaults, RecipeChoice
 from raflora.common.tasks import CUSTOM, IMAGE_TEXT, task_spec
-from raflora.coordinator.defaults import default_settings, parsed, private_sections, render, round_lengths
+from raflora.coordinator.defaults import default_settings, private_settings, round_lengths, row_settings
 
 Preset: TypeAlias = Literal[
     "init",
@@ -18,8 +17,7 @@ Preset: TypeAlias = Literal[
     "init-0.3.0",
 ]
 
-# The rows of 0.5.0, in the columns of common/recipe/defaults.py. It had no vision-language task, which gets that of
-# 0.6.0 with momentum.
+# The rows of the preset `init-0.5.0`, in the columns of common/recipe/defaults.py.
 _WITH_HEAD_0_5 = Defaults(True, "mean", True, True, 1, 8, 40, 128)
 _WITH_TEXTS_0_5 = Defaults(False, "mean", True, True, 1, 4, 40, 128)
 _OTHERS_0_5 = {
@@ -37,12 +35,12 @@ def preset_settings(
 ) -> dict[str, dict[str, Any]]:
     """Return the sections [adapter], [aggregation] and [training]. The layers' sizes, if known, limit the rank."""
     if preset == "init-private":
-        return parsed(private_sections(epsilon, narrowest_layer=narrowest_layer, task=task, per_rank=per_rank))
+        return private_settings(epsilon, narrowest_layer=narrowest_layer, task=task, per_rank=per_rank)
     if preset == "init-recipe-5":
-        return parsed(render(RECIPE_5, narrowest_layer=narrowest_layer, per_rank=per_rank))
+        return row_settings(RECIPE_5, narrowest_layer=narrowest_layer, per_rank=per_rank)
     if preset == "init-0.5.0":
         usual = _WITH_TEXTS_0_5 if task and not task_spec(task).has_head else _WITH_HEAD_0_5
-        settings = parsed(render(_OTHERS_0_5.get(task, usual), narrowest_layer=narrowest_layer, per_rank=per_rank))
+        settings = row_settings(_OTHERS_0_5.get(task, usual), narrowest_layer=narrowest_layer, per_rank=per_rank)
         further = _LANGUAGE_MODELS_0_5 if task == "causal-lm" else {}
         return {name: values | further.get(name, {}) for name, values in settings.items()}
     if preset != "init-0.3.0":
@@ -58,4 +56,4 @@ def preset_settings(
 
 def preset_round_lengths(preset: Preset | None, task: str) -> dict[str, Any]:
     """Return the settings of [rounds] that say how short planned rounds may be."""
-    return tomllib.loads(round_lengths(task)) if preset in ("init", "init-secure", "init-recipe-5") else {}
+    return round_lengths(task) if preset in ("init", "init-secure", "init-recipe-5") else {}

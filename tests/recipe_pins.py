@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from task_cases import CASES
 
-from raflora.cli.setup.init import UpdateOptions, _settings
+from raflora.cli.setup.init import UpdateOptions, _place_settings, _settings
 from raflora.cli.setup.init_model import ModelSections
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.lora.codec import digest_of, encode
@@ -67,8 +67,7 @@ TRAINED = {
 }
 _WITH_RECIPE_5 = ("causal-lm", "image-text-to-text")
 _SECTIONS = ("adapter", "rounds", "recovery", "aggregation", "training", "evaluation")
-_PLACE = dict.fromkeys(("name", "state_dir", "export_dir", "folder"), '"pins"')
-_PLACE |= {"listen": '"127.0.0.1:0"', "names": '["localhost"]'}
+_PLACE = _place_settings(Path("pins"), "pins", (), 0, is_local=True)
 _STABLE_RATE = 3e-5  # at the usual rate, tiny random models turn another CPU's rounding into a 15 % change of the norm
 _NUM_RECORDS = (28, 400, 20_000)
 

@@ -37,7 +37,7 @@ from raflora.cli.diagnosis.network import (
     is_human_identity,
 )
 from raflora.cli.diagnosis.self_test import run_self_test
-from raflora.cli.joining.join import show_data
+from raflora.cli.joining.data_findings import show_data
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import ExitCode
 from raflora.cli.support.multi_worker import files_of

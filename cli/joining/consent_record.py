@@ -24,6 +24,6 @@ def record_consent(state_dir: Path, header: Iterable[str], sections: Mapping[str
 
 
 def read_consent(state_dir: Path) -> str:
-    """Return the record, which is empty if the site has not joined with `--join`, or did so with an earlier release."""
+    """Return the record, which is empty if the site has not joined with `--join`."""
     file = state_dir / CONSENT_FILE
     return file.read_text(encoding="utf-8", errors="replace") if file.exists() else ""

@@ -10,7 +10,7 @@ from contextlib import redirect_stdout
 from dataclasses import replace
 from pathlib import Path
 
-from raflora.cli.joining.join import trial_site
+from raflora.cli.joining.data_findings import trial_site
 from raflora.cli.planning.census import profile_of
 from raflora.cli.planning.probe import ProbeOptions, measure_machine
 from raflora.cli.planning.probe_federation import handshake_of

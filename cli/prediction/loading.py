@@ -1,7 +1,6 @@
 """`raflora.load`, and the reading of an export's base model and preprocessing that `raflora predict` shares with it."""
 
 import json
-import tomllib
 import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -19,6 +18,7 @@ from raflora.cli.support.base_location import named_base
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.site_model import adapter_in, settings_behind
 from raflora.common.errors import ConfigError
+from raflora.common.settings import parse_value
 from raflora.common.system.memory import paused_collection
 from raflora.common.tasks import IMAGE_TEXT, Input, Target, task_spec
 from raflora.worker.adapter_files.model_record import RECORD_FILE
@@ -127,10 +127,7 @@ def data_settings(pairs: Sequence[str]) -> dict[str, Any]:
         key = name.strip().removeprefix("data.")
         if not equals or "." in key:
             raise ConfigError(f"--set {pair}: expected data.KEY=VALUE")
-        try:
-            value = tomllib.loads(f"value = {text}")["value"]
-        except tomllib.TOMLDecodeError:
-            value = text
+        value = parse_value(text)
         found[key] = text if key.endswith("_column") and not isinstance(value, str) else value
     return found
 

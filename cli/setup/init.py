@@ -1,6 +1,5 @@
 """`raflora init`: creates a certificate authority (CA), the operator's identity and a mutual TLS settings file."""
 
-import json
 import re
 import socket
 import time
@@ -27,6 +26,7 @@ from raflora.cli.setup.init_model import (
     model_sections,
 )
 from raflora.cli.setup.initial_adapter import read_folder, rehearse, warm_sections
+from raflora.cli.setup.settings_file import settings_text
 from raflora.cli.support.base_location import local_base, note_base
 from raflora.cli.support.site_model import adapter_in, best_in
 from raflora.common.auth.identity import Role
@@ -40,12 +40,12 @@ from raflora.common.tasks import CUSTOM
 from raflora.common.text.durations import NO_LIMIT, parse_duration
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import (
+    Section,
     default_rounds,
-    default_sections,
-    evaluation_section,
+    default_settings,
+    evaluation_settings,
     private_rounds,
-    private_sections,
-    round_lengths,
+    private_settings,
 )
 from raflora.coordinator.identity import authority as certificates
 from raflora.coordinator.identity.authority import new_authority
@@ -58,7 +58,6 @@ _PRIVATE = 0o600
 _STATE = "state"
 _DEFAULT_NAME = "federation"
 _MAX_NAME_CHARS = 40
-_WARM_RATE = "# A third of the usual rate, because the adapter is already trained.\nlearning_rate = {rate}"
 _ASK_SECURE = "Hide each site's updates with secure aggregation? It needs three organizations. [Y/n]: "
 _SEES_SUMS = (
     "Secure aggregation is on: the coordinator will see only sums of the sites' updates. No round opens without "
@@ -80,40 +79,7 @@ _NOT_PRIVATE = (
     "policy.privacy for DP-SGD (`raflora docs dp-sgd`)"
 )
 
-_SETTINGS = """\
-name = {name}
-state_dir = {state_dir}  # journal and adapters; a restart resumes from here
-export_dir = {export_dir}  # the latest global adapter, in PEFT format
-
-[server]
-listen = {listen}  # join tokens and identities contain this port, so set it with `raflora init --port`
-
-[server.identity]                 # mutual TLS: every caller needs a certificate from this certificate authority
-folder = {folder}  # keep private: anyone who can read it can issue certificates
-names = {names}  # host names that workers use to reach this machine
-
-{model}{adapter}
-[rounds]
-{rounds}
-min_clients = {fewest}
-quorum = {fewest}                        # updates needed per round; a fraction such as 0.8 also works
-round_deadline_seconds = 1800     # a site that makes no progress for this long is left out of the round
-max_wait_seconds = 72000          # a round waits this much longer for a slow site, which then uploads what it has
-first_round_seconds = 600         # round 1 waits this long for all sites that hold a token
-continue_schedule = true          # added rounds continue from the current learning rate
-
-[recovery]                        # if training diverges, roll back and lower the learning rate
-max_rollbacks = 3                 # then pause
-usual_learning_rate = {usual_rate:<11} # leave this as it is when you try another training.learning_rate
-
-[limits]                          # limits on what a site can send; see `raflora docs limits`
-# max_examples = 50_000           # each site reports its own num_examples, which weights its updates and
-                                  # evaluations: set this to about the largest plausible dataset size
-
-[aggregation]
-{aggregation}
-[training]
-{training}{evaluation}"""
+_WAITING = {"round_deadline_seconds": 1800, "max_wait_seconds": 72000, "first_round_seconds": 600}
 
 Passes = Annotated[float | None, Parameter(validator=Number(gte=0.001, lte=10_000))]
 
@@ -138,8 +104,8 @@ class UpdateOptions:
     If you give it, the coordinator adds no passes, but a language model's small site makes up to three times as
     many."""
     recipe: RecipeChoice | None = None
-    """How the rank slices of a language or vision-language model are trained. The default is 5. Recipe 4 suits
-    workers up to 0.6.0 (`raflora docs recipes`). Other tasks, and private federations, have only one recipe."""
+    """How the rank slices of a language or vision-language model are trained. The default is 5. Other tasks, and
+    private federations, have only one recipe (`raflora docs recipes`)."""
     global_rank: Annotated[int | None, Parameter(validator=Number(gte=1, lte=4096))] = None
     """The rank of the global adapter. The default follows from the model. A lower one trains faster on a CPU, and
     can learn less."""
@@ -178,7 +144,7 @@ def init(
     Writes a certificate authority (CA), the operator's identity and federation.toml to FOLDER. Existing files are never
     overwritten. Keep FOLDER/authority private: anyone who can read it can issue certificates for the federation.
     """
-    time_limit = _time_limit_line(finish_in, updates)
+    time_limit = _time_limit(finish_in, updates)
     given = folder
     folder = folder.resolve()
     parts = authority, operator, settings = tuple(folder / p for p in ("authority", "operator", "federation.toml"))
@@ -190,6 +156,7 @@ def init(
     hosts = name or (socket.gethostname(),)
     federation = federation or _name_for(folder, hosts[0])
     place = _place_settings(folder, federation, hosts, port, is_local=bool(name) and set(name) <= set(_LOCAL_NAMES))
+    place |= time_limit
     text = note = ""
     if settings not in found and from_adapter is not None:
         start = best_in(adapter_in(from_adapter))
@@ -202,7 +169,6 @@ def init(
         text = _settings(place, sections, updates)
         note = sections.note
     if text:
-        text = text.replace("\n[rounds]\n", f"\n[rounds]\n{time_limit}", 1)
         note += "".join(_notes_on(tomllib.loads(text)))
     # Each part is created atomically, so that --if-missing can resume after a crash.
     if authority not in found:
@@ -250,107 +216,74 @@ def proposed_settings(
 ) -> dict[str, Any]:
     """Return the settings that `init` would write, without writing anything. Raises ConfigError."""
     place = _place_settings(Path(_DEFAULT_NAME), _DEFAULT_NAME, _LOCAL_NAMES, 0, is_local=True)
+    place |= _time_limit(finish_in, updates)
     if from_adapter is None:
         text = _settings(place, model_sections(subject), updates)
     else:
         text, _ = _warm_settings(place, best_in(adapter_in(from_adapter)), subject, updates, accepted)
     if UNKNOWN_HEAD in text:
         raise ConfigError(f"--model {subject.model}: its head layers are unknown; name them, as in --head classifier")
-    settings = tomllib.loads(text)
-    settings["rounds"] |= tomllib.loads(_time_limit_line(finish_in, updates))
-    return settings
+    return tomllib.loads(text)
 
 
-def _place_settings(
-    folder: Path, federation: str, hosts: Sequence[str], port: int, *, is_local: bool
-) -> dict[str, str]:
-    """Return the settings that say where the federation runs, as TOML values."""
-    values = {
+def _place_settings(folder: Path, federation: str, hosts: Sequence[str], port: int, *, is_local: bool) -> Section:
+    """Return the settings that say where the federation runs."""
+    identity = {"folder": str(folder / "authority"), "names": list(dict.fromkeys([*hosts, *_LOCAL_NAMES]))}
+    return {
         "name": federation,
         "state_dir": str(folder / _STATE),
         "export_dir": str(folder / "adapter"),
-        "listen": f"127.0.0.1:{port}" if is_local else f"0.0.0.0:{port}",
-        "folder": str(folder / "authority"),
-        "names": tuple(dict.fromkeys([*hosts, *_LOCAL_NAMES])),
+        "server": {"listen": f"127.0.0.1:{port}" if is_local else f"0.0.0.0:{port}", "identity": identity},
     }
-    return {key: json.dumps(value) for key, value in values.items()}
 
 
-def _settings(
-    place: Mapping[str, str], sections: ModelSections, updates: UpdateOptions, fewest: int = MIN_ORGANISATIONS
-) -> str:
-    """Return the text of federation.toml."""
+def _settings(place: Section, sections: ModelSections, updates: UpdateOptions, fewest: int = MIN_ORGANISATIONS) -> str:
+    """Return the text of federation.toml. `place` may also have settings of [rounds]."""
     chosen = tomllib.loads(sections.text)
     task = chosen["model"]["task"]
     masked = updates.masked is not False
-    narrowest = sections.narrowest
-    per_rank = sections.per_rank
     is_warm = "initial" in chosen["adapter"]
     recipe = updates.recipe or "5"
-    rounds = default_rounds(task, updates.method, is_warm=is_warm, passes=updates.passes, recipe=recipe)
-    if updates.method != "core":
-        rounds += round_lengths(task, recipe, has_own_passes=bool(updates.passes))
-    defaults = default_sections(
-        updates.method,
-        masked=masked,
-        narrowest_layer=narrowest,
-        task=task,
-        per_rank=per_rank,
-        is_warm=is_warm,
-        recipe=recipe,
-    )
-    if any(map(_EMBEDDING.search, chosen["adapter"].get("modules_to_save", ()))):  # each site is warned when it joins
-        defaults["training"] = defaults["training"].replace(
-            "freeze_token_layers = true ", "freeze_token_layers = false"
-        )
-    if updates.epsilon:
-        if not masked or task == CUSTOM:
-            raise ConfigError(_NOT_PRIVATE)
-        defaults = private_sections(updates.epsilon, narrowest_layer=narrowest, task=task, per_rank=per_rank)
+    model: dict[str, Any] = {"narrowest_layer": sections.narrowest, "task": task, "per_rank": sections.per_rank}
+    if not updates.epsilon:
+        values = default_settings(**model, method=updates.method, masked=masked, is_warm=is_warm, recipe=recipe)
+        rounds = default_rounds(task, updates.method, is_warm=is_warm, passes=updates.passes, recipe=recipe)
+    elif masked and task != CUSTOM:
+        values = private_settings(updates.epsilon, **model)
         rounds = private_rounds(len(chosen["model"].get("labels", ())), updates.passes)
+    else:
+        raise ConfigError(_NOT_PRIVATE)
+    training = values["training"]
+    if "freeze_token_layers" in training and any(map(_EMBEDDING.search, chosen["adapter"].get("modules_to_save", ()))):
+        training["freeze_token_layers"] = False  # each site is warned when it joins
     if masked and fewest > MIN_ORGANISATIONS:
-        defaults["aggregation"] += f"min_organisations = {fewest}\n"
-    usual_rate = tomllib.loads(defaults["training"])["learning_rate"]
+        values["aggregation"]["min_organisations"] = fewest
+    values["recovery"] = {"max_rollbacks": 3, "usual_learning_rate": training["learning_rate"]}
     if is_warm:
-        defaults["adapter"] = re.sub(r"(?m)^head = .*\n", "", defaults["adapter"])  # a warm start never computes it
-        warm_rate = _WARM_RATE.format(rate=f"{usual_rate / 3:.0e}".replace("e-0", "e-"))
-        defaults["training"] = re.sub(r"(?m)^learning_rate = \S+", warm_rate, defaults["training"])
-    return _SETTINGS.format(
-        **place,
-        **_with_given_values(defaults, updates, 0 if sections.has_own_targets else narrowest),
-        model=sections.text,
-        rounds=rounds,
-        evaluation=evaluation_section(task, is_private=bool(updates.epsilon)),
-        fewest=fewest if masked else 2,
-        usual_rate=usual_rate,
-    )
+        values["adapter"].pop("head", None)  # a warm start never computes it
+        training["learning_rate"] = float(f"{training['learning_rate'] / 3:.0e}")
+    if (rank := updates.global_rank) and 0 < sections.narrowest < rank and not sections.has_own_targets:
+        raise ConfigError(f"--global-rank {rank}: the narrowest adapted layer allows at most {sections.narrowest}")
+    values["adapter"]["global_rank"] = rank or values["adapter"]["global_rank"]
+    training["learning_rate"] = updates.learning_rate or training["learning_rate"]
+    quorum = fewest if masked else 2
+    rounds |= {"min_clients": quorum, "quorum": quorum, **_WAITING, "continue_schedule": True}
+    values["rounds"] = place.get("rounds", {}) | rounds
+    if evaluation := evaluation_settings(task, is_private=bool(updates.epsilon)):
+        values["evaluation"] = evaluation
+    return settings_text(sections.text, place | values)
 
 
-def _with_given_values(defaults: Mapping[str, str], updates: UpdateOptions, narrowest_layer: int) -> dict[str, str]:
-    """Return the sections with the options' values. The comments on the defaults need not hold for them."""
-    sections = dict(defaults)
-    if rank := updates.global_rank:
-        if 0 < narrowest_layer < rank:
-            raise ConfigError(f"--global-rank {rank}: the narrowest adapted layer allows at most {narrowest_layer}")
-        sections["adapter"] = re.sub(r"(?m)^(#.*\n)*global_rank = .*", f"global_rank = {rank}", sections["adapter"])
-    if rate := updates.learning_rate:
-        line = f"learning_rate = {rate}"
-        sections["training"] = re.sub(r"(?m)^(#.*\n)*learning_rate = .*", line, sections["training"])
-    return sections
-
-
-def _time_limit_line(finish_in: str, updates: UpdateOptions) -> str:
-    """Return the line of [rounds] for --finish-in, which is empty without a limit. Raises ConfigError."""
+def _time_limit(finish_in: str, updates: UpdateOptions) -> Section:
+    """Return the setting for --finish-in, if it is a limit. Raises ConfigError."""
     try:
         if not parse_duration(finish_in):
-            return ""
+            return {}
     except ValueError as error:
         raise ConfigError(f"--finish-in {finish_in!r}: {error}") from None
     if updates.epsilon:
         raise ConfigError(f"--finish-in: {NO_PARTIAL_SUMS}")
-    return (
-        f"finish_in = {json.dumps(finish_in):<21} # for all rounds; slow sites upload what they have trained in time\n"
-    )
+    return {"rounds": {"finish_in": finish_in}}
 
 
 def _print_next_steps(note: str, text: str, folder: Path) -> None:
@@ -363,7 +296,7 @@ def _print_next_steps(note: str, text: str, folder: Path) -> None:
 
 
 def _warm_settings(
-    place: Mapping[str, str], path: Path, subject: ModelOptions, updates: UpdateOptions, accepted: Collection[Risk] = ()
+    place: Section, path: Path, subject: ModelOptions, updates: UpdateOptions, accepted: Collection[Risk] = ()
 ) -> tuple[str, str]:
     """Return the text of federation.toml for a warm start, and a line on what is kept. Raises ConfigError."""
     folder = read_folder(path.resolve())
@@ -414,7 +347,7 @@ def _earlier_protection(origin: Origin | None) -> tuple[int, list[str]]:
         return 0, []
     if (known := origin.protection) is None:
         unknown = "This export does not record whether secure aggregation or differential privacy protected it."
-        is_masked = origin.method == "raflora-factors"  # those releases wrote it only for secure aggregation
+        is_masked = origin.method == "raflora-factors"  # in such exports, only secure aggregation has it
         return MIN_ORGANISATIONS if is_masked else 0, [unknown]
     notes = [f"Differential privacy: {known.budgets_in_words}."] if known.num_private_sites else []
     return max(known.min_organisations, MIN_ORGANISATIONS) if known.secure_aggregation else 0, notes

@@ -1,6 +1,5 @@
 """The [model] and [adapter] sections that `raflora init` writes, from flags, prompts or a placeholder example."""
 
-import json
 import re
 import tomllib
 from collections.abc import Sequence
@@ -8,6 +7,7 @@ from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 
+import tomlkit
 from cyclopts import Parameter
 
 from raflora.cli.setup.conventions import check_weight_files, translation_languages
@@ -114,19 +114,6 @@ class ModelSections:
     per_rank: int = 0  # the number of LoRA parameters per rank, which also bounds it; 0 if unknown
     note: str = ""  # lines for the operator
     has_own_targets: bool = False  # the sizes are those of all linear layers, so the targets may allow a higher rank
-
-
-def narrowest_layer_of(model: str) -> int:
-    """Return the width of the model's narrowest layer according to config.json, or 0 if it is unknown."""
-    try:
-        return read_metadata(model).narrowest if model else 0
-    except MetadataUnavailable:
-        return 0
-
-
-def model_settings(subject: ModelOptions, *, ask: bool = False) -> str:
-    """Return the text of `model_sections`."""
-    return model_sections(subject, ask=ask).text
 
 
 def model_sections(subject: ModelOptions, *, ask: bool = False) -> ModelSections:
@@ -378,4 +365,4 @@ def _head_by_torch(model: str, task: str, labels: Sequence[str]) -> tuple[str, .
 
 
 def _toml_value(value: str | Sequence[str]) -> str:
-    return json.dumps(value, ensure_ascii=False)
+    return tomlkit.item(value).as_string()

@@ -48,7 +48,7 @@ class _Record:
 def record_settings(config: WorkerConfig, file: Path | None, overrides: Sequence[str]) -> None:
     """Record where these settings come from, unless the state folder is in use or cannot be written."""
     keys = {each.partition("=")[0].strip() for each in overrides}.union(environment_keys())
-    in_file = _flattened(read_toml(file)) if file else {}
+    in_file = _recorded(read_toml(file)) if file else {}
     used = config.model_dump(mode="json", include=_SECTIONS, exclude_unset=True) | {"state_dir": str(config.state_dir)}
     named = Path(in_file.get("state_dir", ""))
     is_beside = file and not named.is_absolute() and file.resolve().parent / named == config.state_dir
@@ -57,7 +57,7 @@ def record_settings(config: WorkerConfig, file: Path | None, overrides: Sequence
         file=str(file.absolute()) if file else "",
         working_dir=str(file.resolve().parent if file and is_beside else Path.cwd()),
         in_file=in_file,
-        overridden=tuple(key for key in _flattened(used) if {key, key.partition(".")[0]} & keys),
+        overridden=tuple(key for key in _recorded(used) if {key, key.partition(".")[0]} & keys),
         used=with_absolute_paths(used),
         unused=tuple(each.name for each in beside if file is None or not each.samefile(file)),
     )
@@ -81,8 +81,8 @@ def settings_for(state_dir: Path, overrides: Sequence[str] = ()) -> SiteSettings
         if file is None or file.name in record.unused:
             return SiteSettings(load_settings(WorkerConfig, None, overrides=overrides, given=used), None)
     content = read_toml(file)
-    unchanged = {key for key in record.overridden if _flattened(content).get(key) == record.in_file.get(key)}
-    kept = {key: value for key, value in _flattened(used).items() if key in unchanged and value is not None}
+    unchanged = {key for key in record.overridden if _recorded(content).get(key) == record.in_file.get(key)}
+    kept = {key: value for key, value in _recorded(used).items() if key in unchanged and value is not None}
     return _from_file(
         file, paths_from(working_dir, content, moved) | _moved_in(content, record, used) | kept, state_dir, overrides
     )
@@ -93,7 +93,7 @@ def moved_paths(config: WorkerConfig, file: Path | None) -> list[str]:
     if file is None or (record := _read_record(config.state_dir)) is None:
         return []
     found = _moved_in(read_toml(file), record, located_in_state(record.used, config.state_dir))
-    current = _flattened(config.model_dump(mode="json"))
+    current = _recorded(config.model_dump(mode="json"))
     return [
         f"{key}={json.dumps(path, ensure_ascii=False)}"
         for key, path in found.items()
@@ -103,10 +103,10 @@ def moved_paths(config: WorkerConfig, file: Path | None) -> list[str]:
 
 def _moved_in(content: Mapping[str, Any], record: _Record, used: Mapping[str, Any]) -> dict[str, str]:
     """Return where the absolute paths are that lead nowhere any more, and that nobody has corrected in the file."""
-    now = _flattened(used)
+    now = _recorded(used)
     return {
         key: now[key]
-        for key, path in _flattened(content).items()
+        for key, path in _recorded(content).items()
         if isinstance(path, str)
         and path.startswith("/")
         and path == record.in_file.get(key)
@@ -160,11 +160,13 @@ def _from_file(file: Path, values: Mapping[str, Any], state_dir: Path, overrides
     return SiteSettings(site_settings_of(file, (*given, *overrides)), file)
 
 
-def _flattened(content: Mapping[str, Any], section: str = "") -> dict[str, Any]:
-    """Return the recorded sections' values by their keys."""
+def flattened(content: Mapping[str, Any], section: str = "") -> dict[str, Any]:
+    """Return the values of nested sections by their dotted keys."""
     found: dict[str, Any] = {}
     for name, value in content.items():
-        if section or name in _SECTIONS:
-            key = f"{section}{name}"
-            found |= _flattened(value, f"{key}.") if isinstance(value, dict) else {key: value}
+        found |= flattened(value, f"{section}{name}.") if isinstance(value, dict) else {f"{section}{name}": value}
     return found
+
+
+def _recorded(content: Mapping[str, Any]) -> dict[str, Any]:
+    return flattened({name: value for name, value in content.items() if name in _SECTIONS})

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from raflora.simulation.report.summary import Spread, spread_of
-from raflora.simulation.report.tables import points, signed_points, spread_text, table_of
+from raflora.simulation.report.tables import Table, points, signed_points, spread_text
 from raflora.simulation.results import ALONE, GainRow, Results
 
 TOGETHER = "together"
@@ -86,17 +86,17 @@ HEADINGS = (
 )
 
 
-def gains_table(summaries: Sequence[GainSummary]) -> str:
-    """Return the table as HTML, or an empty string if nothing was measured."""
+def gains_table(summaries: Sequence[GainSummary]) -> Table | None:
+    """Return the table, or None if nothing was measured."""
     if not summaries:
-        return ""
+        return None
     caption = (
         "Does each client benefit? Accuracy on each client's own test split, mean over clients. Local-only: trained "
         "from the original base model, at the client's rank, the best of three attempts. Selected: the adapter that "
         "each client picks among the three on its validation split. Significantly worse: clients, over all seeds, "
         "whose selected adapter is worse than local-only by more than the 95 % confidence interval on their test split."
     )
-    return table_of(caption, HEADINGS, [cells_of(each) for each in summaries])
+    return Table(caption, HEADINGS, [cells_of(each) for each in summaries])
 
 
 def cells_of(summary: GainSummary) -> list[str]:

@@ -1,27 +1,25 @@
-"""An experiment's report as one self-contained, printable HTML file without scripts or external resources. Pure.
-
-All text from a settings file or a run is escaped. The page and its plots follow the reader's light or dark mode.
-"""
+"""An experiment's report as one self-contained, printable HTML file without scripts or external resources."""
 
 import json
-import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from html import escape
+from pathlib import Path
 from statistics import fmean
+from typing import Any
 
+from raflora.common.text.templates import render_page
 from raflora.simulation.data.population import rank_counts
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.report.figures import draw_all
-from raflora.simulation.report.findings import Finding, best_and_worst, findings_of
+from raflora.simulation.report.findings import best_and_worst, findings_of
 from raflora.simulation.report.gains import gains_table, summarize_gains
-from raflora.simulation.report.page import STYLE
 from raflora.simulation.report.plotting import inline_svg
 from raflora.simulation.report.stages import Group, Stage, cpu_variant, stages_of
 from raflora.simulation.report.summary import ArmSummary, Spread, differences, rivals_of
 from raflora.simulation.report.tables import (
     Cell,
+    Table,
     decimals,
     mebi,
     points,
@@ -29,20 +27,9 @@ from raflora.simulation.report.tables import (
     share,
     signed_points,
     spread_text,
-    table_of,
 )
 from raflora.simulation.results import ALONE, WITHOUT_FEDERATION, Results
 from raflora.simulation.schedule import BEST, FINISHED, TUNING, TuningChoice
-
-_NAMED_MISSING = 5  # the number of missing runs listed by name; the others are only counted
-
-_GLOSSARY = (
-    "<p>Arm: a method with its settings, as one entry in the comparison. Reference: an arm in which all clients have "
-    "the same rank. Slice: the part of the global adapter that a client of a lower rank receives. Own ranks: the mean "
-    "over all clients of the accuracy of the slice that each receives. Energy: the squared singular values of the "
-    "global update; rho is its share within the smallest rank, and the effective rank is the number of equally strong "
-    "directions that would give the same spread. Down, up: the total download and upload of all clients in a run.</p>"
-)
 
 
 @dataclass(frozen=True)
@@ -59,41 +46,22 @@ class ExperimentReport:
 
 def render(report: ExperimentReport) -> str:
     """Return the report as an HTML document. Raises ConfigError if matplotlib is not installed."""
-    arms = [arm.name for arm in report.experiment.arms]
-    stages = stages_of(report.results, report.experiment, report.baseline)
-    # Show the numbers before the findings, starting with the fairest stage: the tuned one, if there is one.
-    first = stages[-1:]
-    others = stages[:-1]
-    sections = [_stage_section(report, stage, arms) for stage in first]
-    sections.append(_findings_section(report, stages))
-    sections += [_stage_section(report, stage, arms) for stage in others]
-    if report.choices:
-        sections.append(_tuning_section(report))
-    sections.append(_settings_section(report))
-    contents = " ".join(f'<a href="#{anchor}">{escape(title)}</a>' for anchor, title in _contents(report, stages))
-    name = escape(report.experiment.name)
-    return (
-        '<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
-        '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
-        f"<title>{name}: raflora experiment</title>\n<style>{STYLE}</style>\n</head>\n<body>\n<main>\n"
-        f"{_header(report, stages)}\n<nav>{contents}</nav>\n{''.join(sections)}"
-        f"<footer>{escape(report.made_with)}</footer>\n</main>\n</body>\n</html>\n"
+    experiment = report.experiment
+    stages = stages_of(report.results, experiment, report.baseline)
+    # The data folder matters only on this machine, and a report is meant to be shared.
+    settings = experiment.model_dump(mode="json", exclude_defaults=True, exclude={"data": {"folder"}})
+    return render_page(
+        Path(__file__).with_name("page.html"),
+        report=report,
+        facts=_facts(experiment, stages),
+        variant=cpu_variant(experiment),
+        views=[_stage_view(report, stage) for stage in stages],
+        tuning=(_tuning_table(report), _grid_table(report)) if report.choices else (),
+        settings=json.dumps(settings, indent=2),
     )
 
 
-def _contents(report: ExperimentReport, stages: Sequence[Stage]) -> Iterable[tuple[str, str]]:
-    for stage in stages[-1:]:
-        yield stage.name, stage.title
-    yield "findings", "When not to use it"
-    for stage in stages[:-1]:
-        yield stage.name, stage.title
-    if report.choices:
-        yield "tuning", "Tuning"
-    yield "settings", "Settings"
-
-
-def _header(report: ExperimentReport, stages: Sequence[Stage]) -> str:
-    experiment = report.experiment
+def _facts(experiment: ExperimentConfig, stages: Sequence[Stage]) -> list[str]:
     clients = experiment.clients
     counts = rank_counts(clients.ranks, clients.rank_weights, clients.count)
     ranks = ", ".join(f"{count} of rank {rank}" for rank, count in zip(clients.ranks, counts, strict=True))
@@ -107,103 +75,23 @@ def _header(report: ExperimentReport, stages: Sequence[Stage]) -> str:
         f"seeds {', '.join(map(str, experiment.seeds))}",
         f"{finished} finished runs" + (f", {lost} that did not finish" if lost else ""),
     ]
-    facts += [f"accuracy: {experiment.accuracy_is}"] if experiment.accuracy_is else []
-    lines = [f"<h1>{escape(experiment.name)}</h1>", f'<p class="facts">{escape(" · ".join(facts))}</p>']
-    if experiment.description:
-        lines.insert(1, "".join(f'<p class="lead">{_prose(part)}</p>' for part in experiment.description.split("\n\n")))
-    if variant := cpu_variant(experiment):
-        lines.append(f'<p class="warning">Run without a GPU, as the small variant: {escape(variant)}.</p>')
-    if report.missing:
-        lines.append(f'<p class="warning">{escape(_missing(report.missing))}</p>')
-    if not stages:
-        lines.append('<p class="warning">Only tuning runs are finished: there is nothing to compare yet.</p>')
-    lines += [_leaders(stage) for stage in stages]
-    return "\n".join(lines)
+    return facts + ([f"accuracy: {experiment.accuracy_is}"] if experiment.accuracy_is else [])
 
 
-def _missing(names: Sequence[str]) -> str:
-    named = "; ".join(names[:_NAMED_MISSING])
-    more = len(names) - _NAMED_MISSING
-    runs = "1 run is" if len(names) == 1 else f"{len(names)} runs are"
-    return f"The experiment is incomplete: {runs} missing: {named}" + (f"; and {more} more." if more > 0 else ".")
-
-
-def _prose(text: str) -> str:
-    """Convert a description to HTML: text in backticks becomes code, and line breaks are ignored."""
-    return re.sub(r"`([^`]+)`", r"<code>\1</code>", escape(" ".join(text.split())))
-
-
-def _leaders(stage: Stage) -> str:
-    if len(stage.groups) != 1:
-        return ""  # a ranking across different settings would be meaningless
-    found = best_and_worst(stage.summaries)
-    if not found:
-        return ""
-    words = {
-        "accuracy": "most accurate",
-        "own ranks": "most accurate at the clients' own ranks",
-        "effective rank": "highest effective rank",
-        "download": "smallest download",
+def _stage_view(report: ExperimentReport, stage: Stage) -> dict[str, Any]:
+    results = report.results.of_stage(stage.name)
+    plots = draw_all(results, [arm.name for arm in report.experiment.arms])
+    return {
+        "stage": stage,
+        "leaders": len(stage.groups) == 1 and best_and_worst(stage.summaries),  # no ranking across different settings
+        "findings": findings_of(stage.summaries, report.choices if stage.name == BEST else ()),
+        "groups": [(group.title, _accuracy_table(group)) for group in stage.groups],
+        "tables": [gains_table(summarize_gains(results)), _energy_table(stage), _rank_table(stage)],
+        "plots": [(plot, inline_svg(plot, f"{stage.name}-{plot.name}")) for plot in plots],
     }
-    cards = "".join(
-        f"<div><dt>{words[kind]}</dt><dd>{escape(best)}</dd><dd class='worst'>last: {escape(worst)}</dd></div>"
-        for kind, (best, worst) in found.items()
-    )
-    return f'<p class="facts">{escape(stage.title)}, among arms of mixed ranks:</p><dl class="leaders">{cards}</dl>'
 
 
-def _findings_section(report: ExperimentReport, stages: Sequence[Stage]) -> str:
-    parts = [
-        '<section id="findings"><h2>When not to use it: findings against and for raFLoRA</h2>',
-        "<p>The findings are computed from this experiment's results; only arms with equal settings are compared. "
-        "“Not significant” means that the 95 % Student's t interval of the differences, paired by seed, contains zero, "
-        "or that there are fewer than three seeds. There is no correction for multiple comparisons, and the sampling "
-        "error of the test set is not included.</p>",
-        f"<details><summary>Glossary</summary>{_GLOSSARY}</details>",
-    ]
-    for stage in stages:
-        found = findings_of(stage.summaries, report.choices if stage.name == BEST else ())
-        if len(stages) > 1:
-            parts.append(f"<h3>{escape(stage.title)}</h3>")
-        shown = [each for each in found if not each.is_detail]
-        parts.append(_sentences(shown) if shown else "<p>These results show nothing against or for raFLoRA.</p>")
-        details = [each for each in found if each.is_detail]
-        if details:
-            parts.append(f"<details><summary>{len(details)} more, arm by arm</summary>{_sentences(details)}</details>")
-    return "\n".join(parts) + "</section>\n"
-
-
-def _sentences(found: Sequence[Finding]) -> str:
-    return _list([each.sentence for each in found if each.is_against], "against") + _list(
-        [each.sentence for each in found if not each.is_against], "for"
-    )
-
-
-def _list(sentences: Sequence[str], kind: str) -> str:
-    if not sentences:
-        return ""
-    return f'<ul class="{kind}">' + "".join(f"<li>{escape(sentence)}</li>" for sentence in sentences) + "</ul>"
-
-
-def _stage_section(report: ExperimentReport, stage: Stage, arms: Sequence[str]) -> str:
-    parts = [f'<section id="{stage.name}"><h2>{escape(stage.title)}</h2>']
-    for group in stage.groups:
-        if len(stage.groups) > 1:
-            parts.append(f"<h3>{escape(group.title)}</h3>")
-        parts.append(_accuracy_table(group))
-    parts += [
-        gains_table(summarize_gains(report.results.of_stage(stage.name))),
-        _energy_table(stage),
-        _rank_table(stage),
-    ]
-    for plot in draw_all(report.results.of_stage(stage.name), arms):
-        drawn = inline_svg(plot, f"{stage.name}-{plot.name}")
-        caption = f"<figcaption><b>{escape(plot.title)}.</b> {escape(plot.caption)}</figcaption>"
-        parts.append(f'<figure id="{stage.name}-{plot.name}">{drawn}{caption}</figure>')
-    return "\n".join(parts) + "</section>\n"
-
-
-def _accuracy_table(group: Group) -> str:
+def _accuracy_table(group: Group) -> Table:
     gaps = {each.arm: each for each in differences(group.summaries, group.baseline)}
     marks = _marks({each.arm: each.accuracy.mean for each in rivals_of(group.summaries)})
     own_marks = _marks({each.arm: each.own_ranks.mean for each in rivals_of(group.summaries) if each.own_ranks.n})
@@ -243,10 +131,10 @@ def _accuracy_table(group: Group) -> str:
     caption += "differences are paired by seed. Traffic is the total over all clients and rounds."
     if any(each.method == ALONE for each in group.summaries):
         caption += " For a local-only arm, both are the clients' mean accuracy on the shared test data."
-    return table_of(caption, [*head, "finished"], rows)
+    return Table(caption, [*head, "finished"], rows)
 
 
-def _energy_table(stage: Stage) -> str:
+def _energy_table(stage: Stage) -> Table:
     rounds = sorted({number for each in stage.summaries for number in each.energy_above})
     rows = [
         [
@@ -262,13 +150,13 @@ def _energy_table(stage: Stage) -> str:
     head = ["arm", "rho", "effective rank", *(f"above, round {number}" for number in rounds), "norm"]
     caption = "Energy of the global update. rho: its share within the smallest rank after the last round; "
     caption += "above: its share above the smallest rank. An arm with a single rank has no energy above it."
-    return table_of(caption, head, rows)
+    return Table(caption, head, rows)
 
 
-def _rank_table(stage: Stage) -> str:
+def _rank_table(stage: Stage) -> Table | None:
     ranks = sorted({rank for each in stage.summaries for rank in each.accuracy_at_rank})
     if len(ranks) < 2:
-        return ""
+        return None
     marks = {
         (arm, rank): mark
         for group in stage.groups
@@ -286,7 +174,7 @@ def _rank_table(stage: Stage) -> str:
         "Test accuracy, %, of the slice that a client of each rank receives after the last round. Methods that merge "
     )
     caption += "updates into the base model (flora, fedex-lora) have nearly the same accuracy at every rank."
-    return table_of(caption, ["arm", *(f"rank {rank}" for rank in ranks)], rows)
+    return Table(caption, ["arm", *(f"rank {rank}" for rank in ranks)], rows)
 
 
 def _marks(values: Mapping[str, float]) -> Mapping[str, str]:
@@ -308,7 +196,7 @@ def _at_rank(spread: Spread | None, mark: str) -> Cell:
     return Cell("") if spread is None else Cell(spread_text(spread, points), mark)
 
 
-def _tuning_section(report: ExperimentReport) -> str:
+def _tuning_table(report: ExperimentReport) -> Table:
     rows = [
         [
             each.arm,
@@ -329,11 +217,10 @@ def _tuning_section(report: ExperimentReport) -> str:
     caption += "; the test split was evaluated only after the choice."
     if any(arm.alone for arm in report.experiment.arms):
         caption += " In a local-only arm, each client is scored on its own validation split, which is easier."
-    chosen = table_of(caption, ["arm", "chosen learning rate", "schedule", "validation, %", ""], rows)
-    return f'<section id="tuning"><h2>Tuning</h2>{chosen}{_grid_table(report)}</section>\n'
+    return Table(caption, ["arm", "chosen learning rate", "schedule", "validation, %", ""], rows)
 
 
-def _grid_table(report: ExperimentReport) -> str:
+def _grid_table(report: ExperimentReport) -> Table:
     """Return a table of the tuning metric at every grid point."""
     tuning = report.experiment.tuning
     what, text_of = ("loss", partial(decimals, places=3)) if tuning.by == "loss" else ("accuracy, %,", points)
@@ -357,20 +244,7 @@ def _grid_table(report: ExperimentReport) -> str:
         return f"{lost[at]} {reached}".strip() if at in lost else reached
 
     rows = [[arm.name, *(cell(arm.name, *at) for at in grid)] for arm in report.experiment.tuned_arms]
-    return table_of(f"Validation {what} over the whole grid.", ["arm", *(f"{r:g} {d}" for r, d in grid)], rows)
-
-
-def _settings_section(report: ExperimentReport) -> str:
-    # The data folder matters only on this machine, and a report is meant to be shared.
-    dumped = report.experiment.model_dump(mode="json", exclude_defaults=True, exclude={"data": {"folder"}})
-    settings = json.dumps(dumped, indent=2)
-    return (
-        '<section id="settings"><h2>Settings</h2>'
-        "<p>The numbers behind every table and plot are in the results folder: runs.csv, rounds.csv, partitions.csv, "
-        "accuracy.csv and, with [home], gains.csv.</p>"
-        f"<details><summary>Everything that differs from the defaults</summary><pre>{escape(settings)}</pre></details>"
-        "</section>\n"
-    )
+    return Table(f"Validation {what} over the whole grid.", ["arm", *(f"{r:g} {d}" for r, d in grid)], rows)
 
 
 def _arm(summary: ArmSummary) -> str:

@@ -1,9 +1,8 @@
-"""Number formatting and HTML markup for tables. Pure. A value that was not measured becomes an empty cell."""
+"""The tables of a report, and their number formats. Pure. A value that was not measured becomes an empty cell."""
 
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from html import escape
 
 from raflora.simulation.report.summary import ArmSummary, Spread
 
@@ -68,22 +67,10 @@ class Cell:
     mark: str = ""
 
 
-def table_of(caption: str, head: Sequence[str], rows: Sequence[Sequence[str | Cell]]) -> str:
-    """Return an HTML table with all text escaped. The first cell of each row is its heading."""
-    top = "".join(f'<th scope="col">{escape(name)}</th>' for name in head)
-    body = "".join(f"<tr>{_row(row)}</tr>\n" for row in rows)
-    return (
-        f'<div class="wide"><table><caption>{escape(caption)}</caption>\n<thead><tr>{top}</tr></thead>\n'
-        f"<tbody>{body}</tbody></table></div>\n"
-    )
+@dataclass(frozen=True)
+class Table:
+    """A table of the report. The first cell of each row is its heading."""
 
-
-def _row(cells: Sequence[str | Cell]) -> str:
-    first, *others = (cell if isinstance(cell, Cell) else Cell(cell) for cell in cells)
-    return f'<th scope="row">{escape(first.text)}</th>' + "".join(_data(cell) for cell in others)
-
-
-def _data(cell: Cell) -> str:
-    if not cell.mark:
-        return f"<td>{escape(cell.text)}</td>"
-    return f'<td class="{cell.mark}">{escape(cell.text)} <small>{cell.mark}</small></td>'
+    caption: str
+    head: Sequence[str]
+    rows: Sequence[Sequence[str | Cell]]

@@ -172,9 +172,9 @@ async def test_a_terminal_is_asked_whether_the_operator_may_see_the_gain(token, 
 def test_ctrl_c_at_the_prompt_exits_at_once() -> None:
     program = """
 import asyncio
-from raflora.cli.joining.join import JoinOptions, _confirm
+from raflora.cli.joining.consent import _confirm
 async def ask():
-    _confirm(JoinOptions(), print)
+    _confirm(print, yes=False)
 asyncio.run(ask())
 """
     master, terminal = pty.openpty()

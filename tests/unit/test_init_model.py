@@ -20,7 +20,8 @@ pytest.importorskip("torch")
 from tiny_models import BERT_ORDER, LLAMA_ORDER, MOODS, save_bert, save_distilbert, save_vit, tiny_llama
 
 from raflora.cli.main import main
-from raflora.cli.setup.init_model import UNKNOWN_HEAD, ModelOptions, model_settings, narrowest_layer_of
+from raflora.cli.setup.init_model import UNKNOWN_HEAD, ModelOptions, model_sections
+from raflora.cli.setup.model_files import read_metadata
 from raflora.common.errors import ConfigError
 from raflora.coordinator.config import AdapterConfig
 from raflora.worker.config import ModelConfig
@@ -65,20 +66,20 @@ class _Quiet(SimpleHTTPRequestHandler):
 
 def test_the_head_is_the_layers_on_top_of_the_base_model(tmp_path: Path) -> None:
     model = save_distilbert(tmp_path / "tiny")
-    written = tomllib.loads(model_settings(ModelOptions(str(model), labels=("no, yes",))))
+    written = tomllib.loads(model_sections(ModelOptions(str(model), labels=("no, yes",))).text)
     assert written["model"] == {"base_model": "tiny", "task": "sequence-classification", "labels": ["no", "yes"]}
     assert written["adapter"]["modules_to_save"] == ["pre_classifier", "classifier"]
 
 
 def test_the_head_is_also_found_without_torch(tmp_path: Path, without_torch: None) -> None:
     model = save_distilbert(tmp_path / "tiny")
-    written = tomllib.loads(model_settings(ModelOptions(str(model), labels=("no, yes",))))
+    written = tomllib.loads(model_sections(ModelOptions(str(model), labels=("no, yes",))).text)
     assert written["adapter"]["modules_to_save"] == ["pre_classifier", "classifier"]
 
 
 def test_the_hub_is_asked_for_the_files_that_describe_a_model(hub: Path, without_torch: None) -> None:
     save_bert(hub, with_pooler=False)
-    written = tomllib.loads(model_settings(ModelOptions("ada/moods", labels=("no", "yes"))))
+    written = tomllib.loads(model_sections(ModelOptions("ada/moods", labels=("no", "yes"))).text)
     assert written["model"]["base_model"] == "ada/moods"
     assert written["adapter"]["modules_to_save"] == ["pooler", "classifier"]
 
@@ -86,7 +87,7 @@ def test_the_hub_is_asked_for_the_files_that_describe_a_model(hub: Path, without
 @pytest.mark.parametrize("with_pooler", [True, False])
 def test_a_pooler_that_the_checkpoint_lacks_is_trained_with_the_head(tmp_path: Path, with_pooler: bool) -> None:
     model = save_bert(tmp_path / "tiny", with_pooler=with_pooler)
-    adapter = tomllib.loads(model_settings(ModelOptions(str(model), labels=MOODS)))["adapter"]
+    adapter = tomllib.loads(model_sections(ModelOptions(str(model), labels=MOODS)).text)["adapter"]
     assert adapter["modules_to_save"] == ([] if with_pooler else ["pooler"]) + ["classifier"]
     order = replace(BERT_ORDER, modules_to_save=tuple(adapter["modules_to_save"]))
     load_model(ModelConfig(path=str(model), device="cpu"), order)  # a worker accepts these settings unchanged
@@ -97,7 +98,7 @@ def test_the_global_rank_does_not_exceed_the_narrowest_layer(tmp_path: Path, sav
     save(tmp_path / "tiny")
     order = replace(order, target_modules=("all-linear",), modules_to_save=())
     spec = load_model(ModelConfig(path=str(tmp_path / "tiny"), device="cpu"), order).spec
-    assert narrowest_layer_of(str(tmp_path / "tiny")) == spec.largest_rank
+    assert read_metadata(str(tmp_path / "tiny")).narrowest == spec.largest_rank
     assert main(["init", str(tmp_path / "fed"), "--model", str(tmp_path / "tiny"), "--task", "custom"]) == 0
     written = tomllib.loads((tmp_path / "fed/federation.toml").read_text())
     assert written["adapter"]["global_rank"] == spec.largest_rank
@@ -105,38 +106,39 @@ def test_the_global_rank_does_not_exceed_the_narrowest_layer(tmp_path: Path, sav
 
 
 def test_an_unknown_head_leaves_a_placeholder_in_the_file(without_torch: None) -> None:
-    text = model_settings(ModelOptions("ada/moods", labels=("no", "yes")))
+    text = model_sections(ModelOptions("ada/moods", labels=("no", "yes"))).text
     assert UNKNOWN_HEAD in text
     with pytest.raises(ValueError, match="expected a layer name or name suffix"):
         AdapterConfig(**tomllib.loads(text)["adapter"], global_rank=8)
-    told = model_settings(ModelOptions("ada/moods", labels=("no", "yes"), head=("pre_classifier, classifier",)))
+    told = model_sections(ModelOptions("ada/moods", labels=("no", "yes"), head=("pre_classifier, classifier",))).text
     assert tomllib.loads(told)["adapter"]["modules_to_save"] == ["pre_classifier", "classifier"]
 
 
 def test_a_model_that_does_not_generate_text_needs_labels(tmp_path: Path) -> None:
     for model in (save_distilbert(tmp_path / "bert"), save_vit(tmp_path / "vit")):
         with pytest.raises(ConfigError, match=r"--model .*does not generate text, so it needs class labels.*--labels"):
-            model_settings(ModelOptions(str(model)))
-    written = tomllib.loads(model_settings(ModelOptions(str(tmp_path / "vit"), labels=("no", "yes"))))
+            model_sections(ModelOptions(str(model)))
+    written = tomllib.loads(model_sections(ModelOptions(str(tmp_path / "vit"), labels=("no", "yes"))).text)
     assert written["model"]["task"] == "image-classification"
 
 
 def test_a_checkpoint_with_a_head_for_these_labels_gets_a_hint(tmp_path: Path) -> None:
     model = save_vit(tmp_path / "vit", labels=("left", "right"))
-    assert "remove this line to keep the checkpoint's head frozen" in model_settings(
-        ModelOptions(str(model), labels=("left,right",))
+    assert (
+        "remove this line to keep the checkpoint's head frozen"
+        in model_sections(ModelOptions(str(model), labels=("left,right",))).text
     )
-    assert "remove this line" not in model_settings(ModelOptions(str(model), labels=("right,left",)))
+    assert "remove this line" not in model_sections(ModelOptions(str(model), labels=("right,left",))).text
 
 
 def test_a_language_model_has_neither_classes_nor_a_new_head(tmp_path: Path) -> None:
-    written = tomllib.loads(model_settings(ModelOptions(str(tiny_llama(tmp_path)))))
+    written = tomllib.loads(model_sections(ModelOptions(str(tiny_llama(tmp_path)))).text)
     assert written["model"]["task"] == "causal-lm"
     assert written["adapter"] == {"target_modules": ["all-linear"]}
 
 
 def test_a_custom_training_script_needs_no_labels() -> None:
-    written = tomllib.loads(model_settings(ModelOptions("any", "custom")))
+    written = tomllib.loads(model_sections(ModelOptions("any", "custom")).text)
     assert written == {"model": {"base_model": "any", "task": "custom"}, "adapter": {"target_modules": ["all-linear"]}}
 
 
@@ -158,11 +160,11 @@ def test_a_custom_training_script_needs_no_labels() -> None:
 )
 def test_inconsistent_options_are_refused(subject: ModelOptions, sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence):
-        model_settings(subject)
+        model_sections(subject)
 
 
 def test_without_a_model_an_example_is_written() -> None:
-    assert tomllib.loads(model_settings(ModelOptions()))["adapter"]["target_modules"] == ["q_lin", "v_lin"]
+    assert tomllib.loads(model_sections(ModelOptions()).text)["adapter"]["target_modules"] == ["q_lin", "v_lin"]
 
 
 def init_at_a_terminal(folder: Path, *flags: str) -> "subprocess.CompletedProcess[bytes]":

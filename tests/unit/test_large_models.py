@@ -19,7 +19,7 @@ from raflora.common.lora.adapter import AdapterSpec, TensorShape, check_rank
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.defaults import LARGE_MODEL, default_sections
+from raflora.coordinator.defaults import LARGE_MODEL, default_settings
 from raflora.coordinator.manifest import Manifest
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer_protocol import ModelOrder
@@ -84,21 +84,21 @@ def test_init_writes_a_rank_that_the_coordinator_accepts(
 )
 def test_only_a_small_language_model_with_wide_layers_gets_twice_the_rank(changes: dict[str, Any], rank: int) -> None:
     distilgpt2 = {"task": "causal-lm", "narrowest_layer": 768, "per_rank": 73_728, "recipe": "4"}
-    assert tomllib.loads(default_sections(**distilgpt2 | changes)["adapter"])["global_rank"] == rank
+    assert default_settings(**distilgpt2 | changes)["adapter"]["global_rank"] == rank
 
 
 @pytest.mark.parametrize(("per_rank", "rank"), [(73_728, 128), (2_621_440, 64)])
 def test_recipe_5_has_a_global_rank_that_a_site_can_afford(per_rank: int, rank: int) -> None:
-    adapter = tomllib.loads(default_sections(task="causal-lm", narrowest_layer=768, per_rank=per_rank)["adapter"])
+    adapter = default_settings(task="causal-lm", narrowest_layer=768, per_rank=per_rank)["adapter"]
     assert (adapter["global_rank"], adapter["remainder"], adapter["transfer"]) == (rank, "fine", "changes")
 
 
 def test_a_warm_start_of_a_large_model_keeps_the_fine_remainder() -> None:
-    assert tomllib.loads(default_sections(per_rank=LARGE_MODEL, is_warm=True)["adapter"])["remainder"] == "fine"
+    assert default_settings(per_rank=LARGE_MODEL, is_warm=True)["adapter"]["remainder"] == "fine"
 
 
 def test_a_large_classifier_gets_a_ternary_remainder() -> None:
-    adapter = tomllib.loads(default_sections(per_rank=LARGE_MODEL, task="token-classification")["adapter"])
+    adapter = default_settings(per_rank=LARGE_MODEL, task="token-classification")["adapter"]
     assert (adapter["global_rank"], adapter["remainder"]) == (120, "ternary")
 
 

@@ -24,7 +24,7 @@ from raflora.cli.results.origin import Origin
 from raflora.common.lora.adapter import slice_adapter
 from raflora.common.reports.protection import ProtectionSummary
 from raflora.common.tasks import whisper_suppression
-from raflora.coordinator.defaults import evaluation_section
+from raflora.coordinator.defaults import evaluation_settings
 from raflora.coordinator.manifest import WarmStart
 from raflora.worker.adapter_files.model_record import write_origin
 from raflora.worker.agent.personalization import history
@@ -211,7 +211,7 @@ def test_whisper_writes_a_character_that_its_checkpoint_forbids_and_cuts_are_cou
     with capture_logs() as logs:
         assert write_texts(model, examples, preparation.collator, 8, **QUIET) == [""] * 2
     assert not logs
-    assert tomllib.loads(evaluation_section("speech-to-text"))["evaluation"]["max_new_tokens"] == 444
+    assert evaluation_settings("speech-to-text")["max_new_tokens"] == 444
 
 
 @pytest.mark.search

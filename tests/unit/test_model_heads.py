@@ -23,7 +23,7 @@ from transformers import (
 )
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING_NAMES
 
-from raflora.cli.setup.init_model import ModelOptions, model_settings
+from raflora.cli.setup.init_model import ModelOptions, model_sections
 from raflora.cli.setup.model_heads import _HEADS, head_of_family, needs_pooler, takes_lora
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model.adapter import load_model
@@ -91,7 +91,7 @@ def test_a_worker_accepts_the_generated_settings_for_a_checkpoint_without_a_head
     base: Any, config: Any, head: list[str], tmp_path: Path
 ) -> None:
     base(config).save_pretrained(tmp_path)
-    written = tomllib.loads(model_settings(ModelOptions(str(tmp_path), labels=LABELS)))
+    written = tomllib.loads(model_sections(ModelOptions(str(tmp_path), labels=LABELS)).text)
     assert written["adapter"]["modules_to_save"] == head
     order = ModelOrder(written["model"]["task"], LABELS, ("all-linear",), tuple(head), lora_rank=1, seed=0)
     load_model(ModelConfig(path=str(tmp_path), device="cpu"), order)

@@ -63,7 +63,7 @@ def test_a_stored_recipe_gets_none_of_the_rules_of_recipe_4(tmp_path, version):
     ],
 )
 def test_a_closed_form_head_needs_few_passes(task, method, is_warm, passes):
-    assert default_rounds(task, method, is_warm=is_warm).startswith(f"passes = {passes} ")
+    assert default_rounds(task, method, is_warm=is_warm)["passes"] == passes
 
 
 def language_manifest(tmp_path, **changes):

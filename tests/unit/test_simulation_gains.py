@@ -112,10 +112,8 @@ def test_an_arm_is_averaged_over_its_clients_and_then_over_seeds() -> None:
     assert found.alone.mean == pytest.approx((0.7 + 0.5) / 2)
     assert found.worse_kept.mean == pytest.approx((0.5 + 0.0) / 2)
     assert found.gained.mean == pytest.approx(((0.8 - 0.7) + 0.4) / 2)
-    text = gains_table([replace(found, arm="<b>")])
-    assert "<b>" not in text
-    assert "60.0 ± 14.1 (2)" in text
+    assert gains_table([found]).rows[0][1] == "60.0 ± 14.1 (2)"
 
 
 def test_without_gains_there_is_no_table() -> None:
-    assert gains_table(summarize_gains(Results())) == ""
+    assert gains_table(summarize_gains(Results())) is None

@@ -7,7 +7,7 @@ import pytest
 from chat_families import TOOLS, turn
 from structlog.testing import capture_logs
 
-from raflora.cli.joining.join import _detected, _outdated_by
+from raflora.cli.joining.data_findings import detected, outdated_by
 from raflora.cli.joining.preview import record_lines
 from raflora.common.errors import ConfigError
 from raflora.worker.config import DataConfig, ModelConfig, SitePolicy, WorkerConfig
@@ -181,10 +181,10 @@ def test_a_site_that_has_trained_is_only_warned_of_an_answer_with_two_meanings(s
 
 def test_joining_sets_no_convention_under_a_privacy_budget_and_inherits_none(site):
     found = site(lambda n: pair(n, response=["yes"] if n else []))
-    assert _outdated_by([], found, ["data.answer_form"]) == {"data.answer_form"}
+    assert outdated_by([], found, ["data.answer_form"]) == {"data.answer_form"}
     draft = found.model_copy(update={"data": DataConfig(train=found.data.train)})
     handshake = SimpleNamespace(model=SimpleNamespace(task=TASK, labels=()))
-    assert "data.answer_form" in _detected(draft, handshake).settings
-    private = _detected(draft.model_copy(update={"policy": SitePolicy(privacy={"epsilon": 1})}), handshake)
+    assert "data.answer_form" in detected(draft, handshake).settings
+    private = detected(draft.model_copy(update={"policy": SitePolicy(privacy={"epsilon": 1})}), handshake)
     assert "data.answer_form" not in private.settings
     assert "--set data.answer_form=json" in private.lines[-1]
