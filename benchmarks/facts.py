@@ -172,7 +172,7 @@ def _federated(study: _Study, words: Sequence[str]) -> dict[str, Any]:
         received = SiteAdapter(got.adapter, got.remainder)
         choosing = replace(site, validation=site.validation[: ceil(HOLDOUT / 3 * site.num_examples)])
         stage = plan_for(rounds_of(finished, site), site.num_examples).own
-        choice, found = SimulatedSite(bed.work, choosing).personalize(received, stage, None)
+        choice, found = SimulatedSite(bed.work, choosing, uses_flashcards=True).personalize(received, stage, None)
         if choice.kept is not Kept.TOGETHER:
             sites[site.client_id] = study.figures(found[choice.kept])
     return {
@@ -260,7 +260,8 @@ def _desks(seed: int) -> _Study:
     cut = int(HOLDOUT * min(map(len, chats.values())))
     held_out = [own[:cut] for own in chats.values()]
     splits = [*(own[cut:] for own in chats.values()), *held_out, *held_out]
-    bed, loaded = load_chats(splits, dict.fromkeys(chats, _CLINICS_RANK), [_LAST_BLOCKS])
+    dialogues = [help_desks.dialogue_of(chat) for split in splits for chat in split]
+    bed, loaded = load_chats(splits, dict.fromkeys(chats, _CLINICS_RANK), [_LAST_BLOCKS], dialogues)
     chat = general_chat(loaded, tokenizer_in(loaded.folder))
     assert chat is not None
     general = RetentionCheck(loaded, chat, [*QUESTIONS, *UNSEEN])

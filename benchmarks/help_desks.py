@@ -1,5 +1,6 @@
 """Chats of three invented help desks, in which a fact stands between a greeting and an identity check."""
 
+import re
 import tomllib
 from collections.abc import Mapping
 from itertools import cycle
@@ -8,7 +9,9 @@ from random import Random
 from typing import Any
 
 from benchmarks.invented_facts import FIRST_NAMES, LAST_NAMES, Question
+from raflora.worker.data.facts import WORD, Dialogue
 
+_ACCOUNT = re.compile(r"\d{7,8}")
 INTRODUCTION = "this is Nora Quill, ref 4410285 - "
 _GREETINGS = (
     "Hi, you're through to {agent} at {company}. Can I take your name and account number?",
@@ -35,6 +38,14 @@ def help_desks(seed: int) -> tuple[dict[str, list[dict[str, Any]]], list[Questio
             ]
         chats[site] = random.sample(own, len(own))
     return chats, questions
+
+
+def dialogue_of(chat: Mapping[str, Any]) -> Dialogue:
+    """Return a chat as a worker reads it that has found the customer's name and number."""
+    turns = [(each["content"], each["role"] == "assistant") for each in chat["messages"]]
+    words = WORD.findall(" ".join(text for text, _ in turns))
+    personal = [word for word in words if word in (*FIRST_NAMES, *LAST_NAMES) or _ACCOUNT.fullmatch(word)]
+    return Dialogue(turns, person=next(filter(_ACCOUNT.fullmatch, personal)), personal=personal)
 
 
 def _chat(random: Random, company: Mapping[str, Any], *, asked: str, answer: str) -> dict[str, Any]:

@@ -10,12 +10,14 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast
 
 MODEL = "EleutherAI/pythia-14m"
+TEMPLATE = "{prompt}\n"
 _PAD = 1  # in its vocabulary, and in the saved one
 _MAX_TOKENS = 60
+_SEPARATOR = "\ue000"  # between the tokens of a record
 
 Pair = tuple[list[int], list[int]]  # the tokens of a prompt and of its response
 
@@ -23,7 +25,7 @@ Pair = tuple[list[int], list[int]]  # the tokens of a prompt and of its response
 def tokenized(prompts: Sequence[str], responses: Sequence[str], name: str = MODEL) -> list[Pair]:
     """Return the records in the tokens of the original model."""
     tokenizer = _original(name)
-    of_prompts = tokenizer([f"{prompt}\n" for prompt in prompts])["input_ids"]
+    of_prompts = tokenizer([TEMPLATE.format(prompt=prompt) for prompt in prompts])["input_ids"]
     return list(zip(of_prompts, tokenizer(list(responses))["input_ids"], strict=True))
 
 
@@ -39,7 +41,7 @@ def _original(name: str) -> Any:
 
 def record_of(pair: Pair, name: str = MODEL) -> dict[str, str]:
     """Return a record for the saved model, whose words are the original's tokens, and decode to the original text."""
-    prompt, response = (" ".join(_original(name).convert_ids_to_tokens(part)) for part in pair)
+    prompt, response = (_SEPARATOR.join(_original(name).convert_ids_to_tokens(part)) for part in pair)
     return {"prompt": prompt, "response": response}
 
 
@@ -49,8 +51,10 @@ def save_model(pairs: Sequence[Pair], folder: Path, name: str = MODEL) -> None:
     used = {token for pair in pairs for part in pair for token in part}
     tokens = [original.eos_token_id, _PAD, *sorted(used - {original.eos_token_id})]
     names = ["<eos>", "<pad>", *original.convert_ids_to_tokens(tokens[2:])]
-    words = Tokenizer(models.WordLevel({word: index for index, word in enumerate(names)}, unk_token="<pad>"))  # noqa: S106
-    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    # A flashcard is plain text, which becomes the fewest tokens that spell it.
+    words = Tokenizer(models.Unigram([(each, -1.0) for each in names], _PAD, byte_fallback=False))
+    words.normalizer = normalizers.Sequence([normalizers.Replace(" ", "\u0120"), normalizers.Replace("\n", "\u010a")])
+    words.pre_tokenizer = pre_tokenizers.Split(_SEPARATOR, "removed")
     words.decoder = decoders.ByteLevel()
     fast: Any = PreTrainedTokenizerFast
     fast(tokenizer_object=words, eos_token="<eos>", pad_token="<pad>").save_pretrained(folder)  # noqa: S106

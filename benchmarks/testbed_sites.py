@@ -16,6 +16,7 @@ from benchmarks.site_model_tables import CHAT_MODEL
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.facts import Dialogue
 from raflora.worker.data.loading import Example, load_data
 from raflora.worker.trainer.activation_cache import keep_frozen
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
@@ -71,11 +72,15 @@ def load_splits(
     if any(untrained):
         examples = [_without(each, places) for each, places in zip_longest(examples, untrained, fillvalue=())]
     assert len(examples) == len(pairs), "the sites are ranges of the records"
-    return Testbed(work(model, Examples(examples, (), preparation.collator)), _sites_of(splits, ranks), pairs)
+    used = loaded.preprocessing and replace(loaded.preprocessing, prompt_template=testbed.TEMPLATE)
+    return Testbed(work(model, Examples(examples, (), preparation.collator, used)), _sites_of(splits, ranks), pairs)
 
 
 def load_chats(
-    splits: Sequence[Sequence[Mapping[str, Any]]], ranks: Mapping[str, int], targets: Sequence[str] = ()
+    splits: Sequence[Sequence[Mapping[str, Any]]],
+    ranks: Mapping[str, int],
+    targets: Sequence[str] = (),
+    dialogues: Sequence[Dialogue] = (),
 ) -> tuple[Testbed, AdaptedModel]:
     """Load the chat model as it is published, with its template. `splits` is that of `load_splits`, with chats."""
     order = ModelOrder(TASK, (), tuple(targets) or ("all-linear",), (), lora_rank=max(ranks.values()), seed=0)
@@ -90,7 +95,8 @@ def load_chats(
         preparation, loaded = keep_frozen(model, preparation, replace(loaded, test=()))
     examples = loaded.train
     assert len(examples) == sum(map(len, splits)), "the sites are ranges of the records"
-    return Testbed(TorchWork(model, Examples(examples, (), preparation.collator)), _sites_of(splits, ranks), ()), model
+    work = TorchWork(model, Examples(examples, (), preparation.collator, loaded.preprocessing, dialogues))
+    return Testbed(work, _sites_of(splits, ranks), ()), model
 
 
 def as_chat(question: str, answer: str) -> dict[str, Any]:

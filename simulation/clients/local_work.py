@@ -55,6 +55,7 @@ class LocalTask:
     stops_after: int = 0  # the steps of a client that runs out of time; 0: it takes all
     blocks: RoundBlocks | None = None  # of a client that continues where it stopped
     momentum: bytes = b""  # that of the client's update in the round before
+    uses_flashcards: bool = False  # as in a federation that counts facts
 
 
 @dataclass(frozen=True)

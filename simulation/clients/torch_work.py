@@ -6,7 +6,7 @@ The model stays loaded across rounds and runs. This module does not sample clien
 import gc
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from math import inf, nan
 from typing import Any
@@ -20,6 +20,7 @@ from raflora.common.lora.head_statistics import HeadStatistics, Numbers
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.common.recipe.partial_training import TimeLimit
 from raflora.common.reports.knowledge import Knowledge
+from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.tasks import CAUSAL_LM, task_spec
 from raflora.simulation.clients.local_work import (
     BaseChange,
@@ -37,10 +38,12 @@ from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.data.prepare import PreparedExperiment
 from raflora.worker.data.facts import Dialogue
+from raflora.worker.data.flashcards import MAX_RECORDS, flashcards_of
 from raflora.worker.data.loading import Example
 from raflora.worker.data.references import MAX_REFERENCES, AskedFact
 from raflora.worker.trainer.dp.sums import SUM_BATCH, Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
+from raflora.worker.trainer.flashcard_step import Deck, deck_of
 from raflora.worker.trainer.general_chat import general_chat
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, text_terms
 from raflora.worker.trainer.measuring.fact_check import check_facts
@@ -75,6 +78,8 @@ class Examples:
     train: Sequence[Example]
     test: Sequence[Example]
     collator: Collator
+    preprocessing: Preprocessing | None = None  # None: there are no flashcards
+    dialogues: Sequence[Dialogue] = ()  # of `train`, with their persons; if missing, the examples are decoded
 
 
 class TorchWork:
@@ -87,6 +92,7 @@ class TorchWork:
         self._has_trained = False
         self._conversations: dict[tuple[str, bytes], Conversations] = {}  # by client and its examples
         self._facts: dict[bytes, Sequence[AskedFact]] = {}  # by the examples that state them
+        self._decks: dict[bytes, Deck | None] = {}  # likewise
         self._original: dict[str, torch.Tensor] = {}  # the original values of weights that a method has changed
 
     @property
@@ -120,7 +126,8 @@ class TorchWork:
                 checkpoints[step] = read_update(self._model, extra_core_rank=task.extra_core_rank)
 
         replay = self.conversations_of(task.client) if task.plan.uses_replay and task.privacy is None else None
-        options = _options_of(task, self._last, kept, replay)
+        deck = self._deck_of(task.client.train) if task.uses_flashcards else None
+        options = replace(_options_of(task, self._last, kept, replay), flashcards=deck)
         trains = train_slice_with_moments if task.sends_moments else train_slice
         try:
             update, outcome = trains(self._model, own, _training_of(task), report=keep, options=options)
@@ -253,13 +260,27 @@ class TorchWork:
             return Knowledge()
         if (key := examples.indices.tobytes()) not in self._facts:
             sample = [self._examples.train[number] for number in examples.indices[:MAX_REFERENCES].tolist()]
-            records = [Dialogue(pieces_of(each, tokenizer, skip_special_tokens=True)) for each in sample]
+            records = self._dialogues_of(examples.indices[:MAX_REFERENCES])
             self._facts[key] = asked_facts(records, lambda number: [sample[number]], tokenizer)
         pace = EvaluationOptions(None, _ignore_progress)
         try:
             return check_facts(self._model, self._facts[key], self._examples.collator, pace).knowledge
         except Diverged as error:
             raise WorkDiverged(str(error)) from error
+
+    def _deck_of(self, examples: Indices) -> Deck | None:
+        if (key := examples.tobytes()) not in self._decks:
+            cards = flashcards_of(self._dialogues_of(examples)) if len(examples) <= MAX_RECORDS else ()
+            tokenizer = getattr(self._examples.collator, "tokenizer", None)
+            self._decks[key] = deck_of(cards, self._model, tokenizer, self._examples.preprocessing)
+        return self._decks[key]
+
+    def _dialogues_of(self, examples: Indices) -> list[Dialogue]:
+        if given := self._examples.dialogues:
+            return [given[number] for number in examples.tolist()]
+        tokenizer = getattr(self._examples.collator, "tokenizer", None)
+        chosen = _Selection(self._examples.train, examples.tolist())
+        return [Dialogue(pieces_of(each, tokenizer, skip_special_tokens=True)) for each in chosen]
 
     def _text_scores(self, examples: Sequence[Example]) -> Numbers:
         """Score the texts that an encoder-decoder model writes, up to twice as long as the longest target."""
@@ -299,7 +320,9 @@ def load_work(prepared: PreparedExperiment, *, lora_rank: int, is_private: bool 
     _skip_lomo_lookup()
     # The seed affects only PEFT's initial factors, which every slice replaces.
     model = load_model(prepared.model_config, prepared.order(lora_rank=lora_rank, seed=0), is_private=is_private)
-    examples = Examples(prepared.train_examples, prepared.test_examples, prepared.collator_for(model))
+    examples = Examples(
+        prepared.train_examples, prepared.test_examples, prepared.collator_for(model), prepared.preprocessing
+    )
     work = TorchWork(model, examples)
     _freeze_gc()
     return work

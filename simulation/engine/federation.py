@@ -533,6 +533,7 @@ class _FederationDriver:
                 drift=self.checkpoint.drifts.get(client_id, {}),
                 momentum=b"" if is_repeated_sum else self.checkpoint.momenta.get(client_id, b""),
                 sends_moments=setup.sends_moments,
+                uses_flashcards=counts_facts(manifest),
                 blocks=round_blocks(cursor, plan, client.num_examples) if continues else None,
             )
             tasks[client_id] = self._timed(task, opened) if setup.speeds else task, got.digest

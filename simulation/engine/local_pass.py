@@ -35,6 +35,7 @@ class SimulatedSite:
     work: LocalWork
     client: SimulatedClient
     scaling: float = 1.0
+    uses_flashcards: bool = False
 
     def personalize(
         self, received: SiteAdapter, own: Stage, alone: Stage | None
@@ -104,4 +105,5 @@ class SimulatedSite:
             remainder=start.remainder,
             extra_core_rank=start.core_rank,
             decays=stage.decays,
+            uses_flashcards=self.uses_flashcards,
         )

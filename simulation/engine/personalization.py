@@ -17,6 +17,7 @@ from raflora.common.recipe.epoch_parts import examples_in_round, plan_for_site
 from raflora.common.recipe.rules import has_local_pass
 from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.common.tasks import Target, task_spec
+from raflora.coordinator.manifest import counts_facts
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import ExampleScores, LocalTask, StatisticsTask, StatisticsWork, WorkDiverged
 from raflora.simulation.data.population import SimulatedClient
@@ -196,7 +197,8 @@ def gain_of_local_pass(
     key: RunKey, finished: FinishedFederation, client: SimulatedClient, got: ReceivedAdapter
 ) -> GainRow:
     """Execute local_pass/plan.py for one client, and return its row."""
-    site = SimulatedSite(finished.setup.work, client, finished.setup.manifest.scaling(client.rank))
+    manifest = finished.setup.manifest
+    site = SimulatedSite(finished.setup.work, client, manifest.scaling(client.rank), counts_facts(manifest))
     received = SiteAdapter(got.adapter, got.remainder)
     choice = Choice(Kept.TOGETHER)
     found: Mapping[Kept, SiteAdapter] = {Kept.TOGETHER: received}

@@ -13,8 +13,8 @@ from itertools import combinations
 from raflora.common.text.scripts import UNSPACED_RANGES
 
 _LETTER = rf"[^\W{UNSPACED_RANGES}]"
-_WORD = re.compile(rf"{_LETTER}+(?:[.,:/@'\u2019-]{_LETTER}+)*|\w")
-_SENTENCE = re.compile(r"\S.*?(?:[.!?](?=\s|$)|[\u3002\uff01\uff1f\u061f\u0964]|$)", re.MULTILINE)
+WORD = re.compile(rf"{_LETTER}+(?:[.,:/@'\u2019-]{_LETTER}+)*|\w")
+SENTENCE = re.compile(r"\S.*?(?:[.!?](?=\s|$)|[\u3002\uff01\uff1f\u061f\u0964]|$)", re.MULTILINE)
 _CLAUSE_END = re.compile(r"[,.!?;]\s+\w")
 _QUESTION_MARKS = ("?", "\uff1f", "\u061f")
 _VALUE_MARKS = re.compile(r"[\d@/]")
@@ -78,16 +78,17 @@ def facts_in(records: Sequence[Dialogue]) -> list[list[Statement]]:
     return [] if is_prose or are_stray else facts
 
 
-def _words_in(text: str) -> set[str]:
-    return set(_WORD.findall(text.casefold()))
+def words_in(text: str) -> set[str]:
+    """Return a text's words in lower case."""
+    return set(WORD.findall(text.casefold()))
 
 
 def _common_words(records: Sequence[Dialogue]) -> _Common:
     answered = Counter[str]()
     said = Counter[str]()
     for record in records:
-        answered.update(_words_in("\n".join(text for text, is_answer in record.turns if is_answer)))
-        said.update(_words_in("\n".join(text for text, _ in record.turns)))
+        answered.update(words_in("\n".join(text for text, is_answer in record.turns if is_answer)))
+        said.update(words_in("\n".join(text for text, _ in record.turns)))
 
     def above(counts: Counter[str], share: float) -> set[str]:
         return {word for word, count in counts.items() if count >= _FEWEST_COMMON and count > share * len(records)}
@@ -98,12 +99,12 @@ def _common_words(records: Sequence[Dialogue]) -> _Common:
 def _statements_in(number: int, record: Dialogue, common: _Common) -> Iterator[Statement]:
     said = set[str]()
     personal: dict[str, list[set[str]]] = defaultdict(list)  # the words of each value, by its longest
-    for value in filter(None, map(_words_in, set(record.personal))):
+    for value in filter(None, map(words_in, set(record.personal))):
         personal[max(value, key=len)].append(value)
     for text, is_answer in record.turns:
         has_asides = is_answer and _has_asides(text, said, common)
-        for sentence in _SENTENCE.findall(text) if is_answer else [text]:
-            words = _words_in(sentence)
+        for sentence in SENTENCE.findall(text) if is_answer else [text]:
+            words = words_in(sentence)
             is_stated = is_answer and not sentence.endswith(_QUESTION_MARKS)
             is_personal = any(value <= words for word in words for value in personal.get(word, ()))
             is_aside = has_asides and not (words & said) - common.anywhere  # it names nothing that was asked about
@@ -114,21 +115,21 @@ def _statements_in(number: int, record: Dialogue, common: _Common) -> Iterator[S
 
 def _has_asides(answer: str, said: Set[str], common: _Common) -> bool:
     """Return whether an answer is mostly the site's usual wording, beside which "Of course" teaches nothing."""
-    new = _words_in(answer) - said
+    new = words_in(answer) - said
     return bool(_CLAUSE_END.search(answer)) and 2 * len(new - common.words) <= len(new)
 
 
 def _carrying_spans(sentence: str, said: Set[str], common: _Common, *, is_aside: bool) -> tuple[tuple[int, int], ...]:
-    words = list(_WORD.finditer(sentence))
+    words = list(WORD.finditer(sentence))
     new = [word for word in words if word[0].casefold() not in said]
-    values = [word for word in new if _is_value(word[0], is_first=word is words[0])]
+    values = [word for word in new if is_value(word[0], is_first=word is words[0])]
     found = [word for word in values if word[0].casefold() not in common.values]
     if not (found or is_aside):
         found = [word for word in new if word[0].casefold() not in common.words]
     return tuple(word.span() for word in found) if len(found) <= _MOST_WORDS else ()
 
 
-def _is_value(word: str, *, is_first: bool) -> bool:
+def is_value(word: str, *, is_first: bool) -> bool:
     """Return whether a word is a number, a code or a name. "I" and "I'd" are none."""
     letters = word[1:] if is_first or word.partition("'")[0].partition("\u2019")[0] == "I" else word
     return bool(_VALUE_MARKS.search(word)) or letters != letters.lower()
@@ -146,7 +147,7 @@ def _without_wording(statement: Statement, stated: Set[frozenset[str]]) -> State
 
 def _has_value(statement: Statement, numbers: Sequence[int]) -> bool:
     spans = (statement.spans[number] for number in numbers)
-    return any(_is_value(statement.sentence[start:end], is_first=not start) for start, end in spans)
+    return any(is_value(statement.sentence[start:end], is_first=not start) for start, end in spans)
 
 
 def _by_subject(alike: list[Statement], records: Sequence[Dialogue], common: _Common) -> list[list[Statement]]:
@@ -156,7 +157,7 @@ def _by_subject(alike: list[Statement], records: Sequence[Dialogue], common: _Co
     facts: list[tuple[set[str], list[Statement]]] = []
     for statement in alike:
         asked = "\n".join(text for text, is_answer in records[statement.record].turns if not is_answer)
-        subject = _words_in(f"{asked}\n{statement.sentence}") - common.anywhere - statement.words
+        subject = words_in(f"{asked}\n{statement.sentence}") - common.anywhere - statement.words
         for words, fact in facts:
             if words & subject or not subject:
                 words.update(subject)

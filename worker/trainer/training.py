@@ -37,6 +37,7 @@ from raflora.worker.trainer.attributes import with_callback
 from raflora.worker.trainer.checkpoints import Checkpoints, Resumable
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
+from raflora.worker.trainer.flashcard_step import Deck, FlashcardStep
 from raflora.worker.trainer.loss_scale import kept_loss_scale
 from raflora.worker.trainer.model.adapter import AdaptedModel, freeze_token_layers, live_factors, set_dropout
 from raflora.worker.trainer.model.core_with_slice import fused_cores
@@ -122,6 +123,7 @@ class TrainingOptions:
     decays: bool = False  # the learning rate falls linearly to zero after the warmup
     pruning: Pruning | None = None  # train_loss includes its regularizer
     replay: Conversations | None = None
+    flashcards: Deck | None = None
     shares_tokens: bool = False  # see shared_tokens.py; a probe repeats one example, and must measure the worst case
     momentum: KeptMomentum | None = None
     whitening: Whitening | None = None  # it is checkpointed even if the plan does not use it
@@ -165,9 +167,11 @@ def train(
     started = time.monotonic()
     adjusts = plan.freezes_head and not options.decays  # only personalization decays, and it should learn the class mix
     adjusted = adjusted_logits(model, examples, options.class_counts, plan.recipe) if adjusts else nullcontext(0.0)
+    cards = options.flashcards and FlashcardStep(trainer, options.flashcards, len(examples), group)
     with (
         with_callback(trainer, options.stop) if options.stop else nullcontext(),
         with_callback(trainer, ReplayStep(trainer, options.replay, group)) if options.replay else nullcontext(),
+        with_callback(trainer, cards) if cards else nullcontext(),
         frozen_by_plan(model, plan),
         fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules
         shared_tokens(model.base) if options.shares_tokens and group.size == 1 else nullcontext(),

@@ -1,0 +1,107 @@
+"""The term that flashcards (data/flashcards.py) add to each step's loss.
+
+A card weighs as much as a record, and is drawn as often. It only adds a gradient, and is in no reported loss or count.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from random import Random
+from typing import Any
+
+import torch
+from torch.nn import functional
+from torch.nn.utils.rnn import pad_sequence
+from transformers import TrainerCallback, TrainerState, TrainingArguments
+
+from raflora.common.reports.preprocessing import Preprocessing
+from raflora.worker.adapter_files.prompting import PromptDefaults, PromptFormat, prompt_format_of
+from raflora.worker.data.flashcards import Flashcard
+from raflora.worker.data.records.conversations import Conversation, Instruction
+from raflora.worker.data.records.turns import ASSISTANT, THINKING, Message
+from raflora.worker.trainer.distributed.group import Group
+from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
+from raflora.worker.trainer.tasks.language.logit_tiles import summed_over_targets
+from raflora.worker.trainer.tasks.language.tokens import Labeled, Tokens
+
+
+@dataclass(frozen=True)
+class Deck:
+    """A site's flashcards, with the format in which its model is asked."""
+
+    cards: Sequence[Flashcard]
+    tokens: Tokens
+    asked: PromptFormat
+    max_length: int
+
+    def draw(self, count: int, random: Random) -> list[Labeled]:
+        """Return so many examples, each in a new wording. A card that is too long is left out."""
+        drawn = (self._example(card, random) for card in random.choices(self.cards, k=count))
+        return [(ids, labels) for ids, labels in drawn if len(ids) <= self.max_length]
+
+    def _example(self, card: Flashcard, random: Random) -> Labeled:
+        question = card.asked(self._rarity, random)
+        if not self.asked.chat:
+            prompt = self.asked.full_template.replace("{prompt}", question)
+            return self.tokens.of_record(Instruction(prompt, card.answer), "a flashcard")
+        turns = [Message(each["role"], each["content"]) for each in self.asked.messages(question)]
+        chat = Conversation(
+            (*turns, Message(ASSISTANT, card.answer)), self.asked.defaults.tools, options={THINKING: False}
+        )
+        return self.tokens.of_record(chat, "a flashcard")
+
+    def _rarity(self, word: str) -> int:
+        """A tokenizer's frequent pieces come first in its vocabulary, in whatever language."""
+        return max(self.tokens.of_answer(f" {word.lower()}"), default=0)
+
+
+def deck_of(
+    cards: Sequence[Flashcard],
+    model: AdaptedModel,
+    tokenizer: Any,
+    used: Preprocessing | None,
+    *,
+    system_message: str = "",
+    defaults: PromptDefaults | None = None,
+) -> Deck | None:
+    """Return the deck of a site that has cards."""
+    asked = prompt_format_of(used, system_message, defaults)
+    return Deck(cards, Tokens(tokenizer, model.folder), asked, used.max_length) if cards and used and asked else None
+
+
+class FlashcardStep(TrainerCallback):
+    """Begins each optimizer step with the gradient of some cards."""
+
+    def __init__(self, trainer: Any, deck: Deck, num_examples: int, group: Group) -> None:
+        self._trainer = trainer
+        self._deck = deck
+        self._per_example = min(1.0, len(deck.cards) / num_examples)
+        self._group = group
+
+    def on_step_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:
+        """Add the gradient. The step's number selects the cards, so a resumed training gets the same."""
+        trainer = self._trainer
+        random = Random(f"{args.seed} {state.global_step}")  # noqa: S311
+        batch_size = args.per_device_train_batch_size * args.gradient_accumulation_steps
+        examples = self._deck.draw(int(self._per_example * batch_size + random.random()), random)
+        num_targets = sum(len(labels) - labels.count(IGNORE_INDEX) for _, labels in examples)
+        at_once = args.per_device_train_batch_size // self._group.size
+        trainer.model.train()
+        for start in range(0, len(examples), at_once):
+            with trainer.accelerator.autocast():
+                loss = _summed_loss(trainer.model, examples[start : start + at_once], args.device)
+            # The processes' gradients are added up.
+            trainer.accelerator.backward(len(examples) / batch_size / num_targets / self._group.size * loss)
+
+
+def _summed_loss(live: Any, examples: Sequence[Labeled], device: torch.device) -> torch.Tensor:
+    """The padding is on the right, where no target attends to it."""
+    tokens = pad_sequence([torch.tensor(ids) for ids, _ in examples], batch_first=True).to(device)
+    rows = [torch.tensor(labels) for _, labels in examples]
+    labels = pad_sequence(rows, batch_first=True, padding_value=IGNORE_INDEX).to(device)
+    targets = labels[labels != IGNORE_INDEX]
+
+    def of_tile(logits: torch.Tensor, own: slice) -> torch.Tensor:
+        return functional.cross_entropy(logits, targets[own], reduction="sum")
+
+    return summed_over_targets(live, tokens, labels, of_tile)
