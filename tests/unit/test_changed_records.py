@@ -16,7 +16,7 @@ def test_the_version_counts_changes_of_inputs_and_targets_only(tmp_path):
         config = DataConfig()
         rows = [Row("test", Path(), each) for each in records]
         split = SiteSplit(test=keyed_rows(Table("text-classification", ("0", "1"), rows, config)))
-        return version_of(tmp_path, references_of(split, None, config).test_digest)
+        return version_of(tmp_path, references_of(split, None, config, with_flashcards=False).test_digest)
 
     cough = {"text": "cough", "label": 0}
     rash = {"text": "rash", "label": 1}

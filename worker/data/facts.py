@@ -37,6 +37,7 @@ class Dialogue:
     where: str = ""
     person: str | None = None  # whom the record is about
     personal: Sequence[str] = ()  # the names and numbers of persons in it
+    has_steps: bool = False  # reasoning or tool calls, which are not in `turns`
 
 
 @dataclass(frozen=True)

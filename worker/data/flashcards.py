@@ -43,7 +43,8 @@ def flashcards_of(records: Sequence[Dialogue]) -> tuple[Flashcard, ...]:
     """Return a card for each statement of a rare fact. What concerns only one person is no fact, and on no card."""
     stated: dict[int, list[Statement]] = defaultdict(list)
     for statement in (each for fact in facts_in(records) if len(fact) < _RARE for each in fact):
-        stated[statement.record].append(statement)
+        if not records[statement.record].has_steps:  # a card would teach the model to leave them out
+            stated[statement.record].append(statement)
     counts = Counter(each for record in records for each in set(_asked_in(record, len(record.turns))))
     script = {each for each, count in counts.items() if count >= max(_FEWEST_SCRIPTED, _SCRIPT_SHARE * len(records))}
     return tuple(card for number in sorted(stated) for card in _cards_of(records[number], stated[number], script))

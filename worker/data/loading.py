@@ -305,7 +305,9 @@ def load_data(
     )
     split, identifiers = rewrite(split, store.folder if store else None) if rewrite else (split, ())
     data = _prepared(split, nothing, preparation, _fingerprinter_for(split, nothing, preparation))
-    data = replace(data, opt_outs=opt_outs, notes=data.notes + notes, identifiers=identifiers)
+    has_cards = history is not None and history.trains_all_facts and not is_independent
+    references = references_of(split, preparation, config, with_flashcards=has_cards)
+    data = replace(data, opt_outs=opt_outs, notes=data.notes + notes, identifiers=identifiers, references=references)
     if is_independent and data.preprocessing and data.preprocessing.image_range and config.image_range is None:
         raise DataError(
             "data.image_range: with a range that is measured, one image changes all others, which no noise covers; set "
@@ -406,7 +408,6 @@ def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, give
         train_units=units_of(rows, train.sources, config),
         test_units=units_of(test, tested.sources, config),
         split=split,
-        references=references_of(split, preparation, config),
         notes=train.notes + tested.notes + shared,
         shown=train.shown or tested.shown,
         prompt_defaults=defaults,

@@ -1,4 +1,4 @@
-"""What scores need to know of a site's records, apart from their examples. None of it leaves the site."""
+"""What scores and flashcards need to know of a site's records, apart from their examples. None of it leaves the site."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -9,7 +9,8 @@ from random import Random
 from typing import Any
 
 from raflora.worker.config import DataConfig
-from raflora.worker.data.site.record_keys import KeyedRow
+from raflora.worker.data.flashcards import MAX_RECORDS, Flashcard, flashcards_of
+from raflora.worker.data.site.record_keys import KeyedRow, dialogue_of
 from raflora.worker.data.site.splitting import SiteSplit
 from raflora.worker.readers.rows import DataError, Row, is_null
 
@@ -43,9 +44,10 @@ class References:
     test_digest: str = ""  # of the inputs and targets, in any order
     ordered_test_digest: str = ""  # a sample of the test records depends on their order
     facts: tuple[AskedFact, ...] = ()  # of the same sample; only a causal language model has any
+    flashcards: tuple[Flashcard, ...] = ()  # of all training records
 
 
-def references_of(split: SiteSplit, preparation: Any, config: DataConfig) -> References:
+def references_of(split: SiteSplit, preparation: Any, config: DataConfig, *, with_flashcards: bool) -> References:
     """Return the references of a split from which the opt-outs are removed."""
     answers = []
     facts = ()
@@ -60,7 +62,9 @@ def references_of(split: SiteSplit, preparation: Any, config: DataConfig) -> Ref
     columns = {key: name for key, name in config if key.endswith("_column") and key not in _NOT_HASHED}
     digests = [_digest_of(record, columns) for record in split.test]
     unordered, ordered = (sha256(b"".join(each)).hexdigest() for each in (sorted(digests), digests))
-    return References(tuple(answers), unordered, ordered, facts)
+    has_cards = with_flashcards and len(split.train) <= MAX_RECORDS
+    cards = flashcards_of([dialogue_of(each, config) for each in split.train]) if has_cards else ()
+    return References(tuple(answers), unordered, ordered, facts, cards)
 
 
 def earlier_answers_in(row: Row, preparation: Any) -> Sequence[Any]:

@@ -115,15 +115,18 @@ def dialogue_of(record: KeyedRow, config: DataConfig) -> Dialogue:
     """Return a language model's record as the search for facts reads it. Plain text has no answers."""
     row = record.row
     turns: Sequence[tuple[str, bool]] = ()
+    has_steps = False
     with suppress(DataError):  # it is reported when the record is prepared
         match read_record(row, config, format_of(row, config)):
             case Instruction(prompt, response):
                 turns = (prompt, False), (response, True)
             case Conversation(messages):
                 turns = [(turn.content, turn.role == ASSISTANT and turn.is_target) for turn in messages]
+                has_steps = any(turn.reasoning or turn.calls for turn in messages)
     personal = [value for value, _ in row.withheld]
     names = [value for value, kind in row.withheld if kind == "name"]
-    return Dialogue(turns, row.where, record.person or max(names or personal, key=len, default=None), personal)
+    person = record.person or max(names or personal, key=len, default=None)
+    return Dialogue(turns, row.where, person, personal, has_steps)
 
 
 def _language_digests(row: Row, config: DataConfig) -> tuple[bytes, bytes, bytes]:
