@@ -72,8 +72,8 @@ TRAINER_SIDE = ("worker/trainer/", "worker/data/", "worker/prediction/", "worker
 AGENT_SIDE = "worker/agent/"
 # Folders whose files and subfolders import each other in one direction only.
 LAYERED = ("worker/", AGENT_SIDE, "worker/trainer/", "worker/data/")
-# The trainer's main loop runs inference too, so it stands above `worker/prediction/`, which uses the trainer's parts.
-MAIN_LOOPS = ("worker/trainer/process.py",)
+# These handlers run inference too, so they stand above `worker/prediction/`, which uses the trainer's parts.
+MAIN_LOOPS = ("worker/trainer/handlers/loading.py", "worker/trainer/handlers/evaluating.py")
 
 _RUNNER = "worker/agent/tasks/runner.py"
 _NOTICES = "worker/agent/notices.py"
@@ -88,7 +88,7 @@ CALLED_ONLY_IN: Mapping[tuple[str, ...], tuple[str, ...]] = {
 
 # Input moments and basis sketches reveal tokens, and no default uses them. Each of their parts has one importer.
 ONE_IMPORTER: Mapping[str, str] = {
-    "worker/trainer/moments_and_sketches/": "worker/trainer/process.py",
+    "worker/trainer/moments_and_sketches/": "worker/trainer/handlers/moments_and_sketches.py",
     "worker/agent/tasks/basis_sketch.py": _RUNNER,
     "coordinator/moments_and_sketches/data_bases.py": "coordinator/global_adapter/publishing.py",
     "coordinator/moments_and_sketches/missing_moments.py": "coordinator/global_adapter/merging.py",

@@ -360,7 +360,7 @@ def test_a_stop_request_interrupts_generation(site: Site, tmp_path: Path, monkey
     assert "at step 0 of 1" in stopped.message
     stopping.clear()
     short = replace(order, plan=replace(order.plan, max_new_tokens=2))
-    process._say = said.append
+    process._link.say = said.append
     again = process.answer(to_line(short))
     assert isinstance(again, Evaluated), "the trainer is still usable"
     assert again.metrics["exact_match"] == 0.0

@@ -22,9 +22,10 @@ from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.loading import load_data
 from raflora.worker.data.site.used_records import UsedRecords
 from raflora.worker.data.site_records import SiteRecords
+from raflora.worker.trainer.handlers.session import Session
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.out_of_memory import MicroBatch, OutOfMemory, largest_divisor, load_within_memory
-from raflora.worker.trainer.process import _Session, _Trainer
+from raflora.worker.trainer.process import _Trainer
 from raflora.worker.trainer_protocol import (
     GENERATION,
     Evaluate,
@@ -157,7 +158,7 @@ class TooManyAtOnce:
         return self.collator(examples)
 
 
-def trainer_with(folder: Path, *, fits: int) -> tuple[_Trainer, _Session, TooManyAtOnce]:
+def trainer_with(folder: Path, *, fits: int) -> tuple[_Trainer, Session, TooManyAtOnce]:
     """Return a trainer with enough memory for `fits` examples at a time."""
     data_config = DataConfig(train=str(folder / "train.jsonl"), test=str(folder / "train.jsonl"))
     config = WorkerConfig(model=ModelConfig(path=str(folder), device="cpu", offline=True), data=data_config)
@@ -168,7 +169,9 @@ def trainer_with(folder: Path, *, fits: int) -> tuple[_Trainer, _Session, TooMan
     trainer = _Trainer(lambda _: None, threading.Event())
     # Avoid a Load request, which would configure logging and warnings for the whole process.
     records = SiteRecords(data.split, UsedRecords(data.split.rule))
-    session = _Session(config, model, preparation, data, records, 1, MicroBatch(), MicroBatch(), identifiers=None)
+    session = Session(
+        config, model, preparation, data, records, 1, MicroBatch(), MicroBatch(), identifiers=None, link=trainer._link
+    )
     trainer._session = session
     write_slice(folder, random_adapter(session.model.spec, 4))
     return trainer, session, memory
@@ -248,7 +251,9 @@ def test_answers_are_generated_in_batches_of_their_own_size(tmp_path: Path, fits
     data = load_data(config.data, preparation, seed=1, offline=True)
     trainer = _Trainer(lambda _: None, threading.Event())
     records = SiteRecords(data.split, UsedRecords(data.split.rule))
-    trainer._session = _Session(config, model, preparation, data, records, 1, MicroBatch(1), MicroBatch(), None)
+    trainer._session = Session(
+        config, model, preparation, data, records, 1, MicroBatch(1), MicroBatch(), None, trainer._link
+    )
     write_slice(tmp_path, random_adapter(model.spec, 4))
     sizes: dict[bool, set[int]] = {True: set(), False: set()}  # by whether the pass generates
 
