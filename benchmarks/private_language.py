@@ -46,7 +46,8 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import private_rounds
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import SumTask, SumWork
-from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
+from raflora.simulation.engine.driver import Setup
+from raflora.simulation.engine.federation import initialize_federation, publish_next
 from raflora.simulation.experiment import PrivacySection
 from raflora.simulation.presets import preset_settings
 from raflora.worker.config import DataConfig, ModelConfig

@@ -17,7 +17,8 @@ from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.data.population import make_population
 from raflora.simulation.data.prepare import Files, prepare
-from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
+from raflora.simulation.engine.driver import Setup
+from raflora.simulation.engine.federation import initialize_federation, publish_next
 from raflora.simulation.engine.personalization import FinishedFederation, gain_of_local_pass, gains_of
 from raflora.simulation.engine.play import run_resources
 from raflora.simulation.engine.run import coordinator_config

@@ -27,7 +27,8 @@ from raflora.coordinator.federation.requests import ChangeTraining
 from raflora.coordinator.federation.step import step
 from raflora.coordinator.manifest import Manifest, training_of
 from raflora.simulation.data.population import SimulatedClient
-from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
+from raflora.simulation.engine.driver import Setup
+from raflora.simulation.engine.federation import initialize_federation, publish_next
 from raflora.simulation.engine.local_pass import SimulatedSite
 from raflora.simulation.engine.personalization import FinishedFederation
 from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter, interpolated, untrained

@@ -44,7 +44,8 @@ from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import LocalTask, LocalUpdate
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
-from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
+from raflora.simulation.engine.driver import Setup
+from raflora.simulation.engine.federation import initialize_federation, publish_next
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import Example
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model

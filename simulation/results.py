@@ -8,6 +8,7 @@ import io
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import MISSING, dataclass, field, fields, replace
+from operator import add
 from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
 
@@ -136,13 +137,7 @@ class Results:
     gains: tuple[GainRow, ...] = ()  # empty unless the experiment sets home.test
 
     def __add__(self, other: "Results") -> "Results":
-        return Results(
-            self.runs + other.runs,
-            self.rounds + other.rounds,
-            self.partitions + other.partitions,
-            self.accuracy + other.accuracy,
-            self.gains + other.gains,
-        )
+        return Results(*map(add, vars(self).values(), vars(other).values()))
 
     def of_stage(self, stage: str) -> "Results":
         """Return the rows of one stage."""
@@ -154,22 +149,10 @@ class Results:
 
     def renamed(self, key: RunKey) -> "Results":
         """Return the same rows under another run's key."""
-        return Results(
-            tuple(replace(row, key=key) for row in self.runs),
-            tuple(replace(row, key=key) for row in self.rounds),
-            tuple(replace(row, key=key) for row in self.partitions),
-            tuple(replace(row, key=key) for row in self.accuracy),
-            tuple(replace(row, key=key) for row in self.gains),
-        )
+        return Results(*(tuple(replace(row, key=key) for row in rows) for rows in vars(self).values()))
 
     def _filter(self, wanted: Callable[[RunKey], bool]) -> "Results":
-        return Results(
-            tuple(row for row in self.runs if wanted(row.key)),
-            tuple(row for row in self.rounds if wanted(row.key)),
-            tuple(row for row in self.partitions if wanted(row.key)),
-            tuple(row for row in self.accuracy if wanted(row.key)),
-            tuple(row for row in self.gains if wanted(row.key)),
-        )
+        return Results(*(tuple(row for row in rows if wanted(row.key)) for rows in vars(self).values()))
 
     def tables(self) -> Iterator[tuple[type[Row], tuple[Row, ...]]]:
         """Yield each row type with its rows; GainRow only if there are any."""
@@ -222,7 +205,7 @@ def read_rows(path: Path, kind: type[AnyRow]) -> tuple[AnyRow, ...]:
         reader = csv.reader(file)
         found = next(reader, [])
         if found == names[: len(names) - sum(each.default is not MISSING for each in fields(kind))]:
-            # An earlier release wrote none of the columns with a default.
+            # A stored table may lack all the columns with a default.
             columns = columns[: len(found)]
             names = found
         if found != names:

@@ -9,30 +9,27 @@ import json
 import math
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
-from types import TracebackType
-from typing import Protocol, Self
+from typing import Protocol
 
 from raflora.common.errors import ConfigError, RafloraError, StateInUse
 from raflora.common.system.durable import write_durably
 from raflora.coordinator.stores.lock import StateLock, lock_state_folder
 from raflora.simulation.engine.run import RunProgress, settings_of
 from raflora.simulation.engine.run_store import FINISHED_FILE, SETTINGS_FILE, finished_results
-from raflora.simulation.executors.pool import Backend, NodeView
+from raflora.simulation.executors.pool import Backend
 from raflora.simulation.executors.resources import ExperimentPaths, resource_key
 from raflora.simulation.executors.run_processes import (
     EncodingProgress,
-    Event,
     Prepare,
     ProcessExecutor,
     Ready,
-    Request,
     RequestFailed,
 )
-from raflora.simulation.executors.run_threads import ThreadExecutor
+from raflora.simulation.executors.run_threads import Observer, ThreadExecutor
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import ALONE, Results, RunKey, RunRow, read_results, write_results
 from raflora.simulation.schedule import (
@@ -55,66 +52,26 @@ class RunsFailed(RafloraError):
     reason = "runs_failed"
 
 
-class ExperimentObserver(Protocol):
+class ExperimentObserver(Observer, Protocol):
     """A receiver of an experiment's progress reports."""
 
     def planned(self, plans: Sequence[RunPlan], already: int) -> None:
         """Report newly planned runs, of which `already` were finished by an earlier call."""
-        ...
 
     def preparing(self, done: int, total: int) -> None:
         """Report how many records are encoded; (0, 0) while the model and data are still loading."""
-        ...
 
     def started(self, plan: RunPlan) -> None:
         """Report that a run has started."""
-        ...
 
     def moved(self, plan: RunPlan, progress: RunProgress) -> None:
         """Report the progress of a run."""
-        ...
 
     def finished(self, plan: RunPlan, row: RunRow, accuracy: float) -> None:
         """Report that a run has finished, with its accuracy at the global rank (NaN if not measured)."""
-        ...
 
     def failed(self, plan: RunPlan, sentence: str) -> None:
         """Report that a run has failed."""
-        ...
-
-    def staffed(self, nodes: Mapping[str, NodeView]) -> None:
-        """Report the trainers on each node. Called repeatedly when runs share a trainer pool."""
-        ...
-
-    def warned(self, sentence: str) -> None:
-        """Report a lost trainer and its consequence, or a problem that may soon stop the experiment."""
-        ...
-
-
-class ExecutorSlot(Protocol):
-    """A process or thread that executes one request at a time."""
-
-    def give(self, order: Request) -> None:
-        """Start the next request. The previous one must have finished."""
-        ...
-
-
-class Executor(Protocol):
-    """A scheduler of runs: ProcessExecutor or ThreadExecutor. Leaving its context stops everything it started."""
-
-    def __enter__(self) -> Self: ...
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None: ...
-
-    def idle(self) -> ExecutorSlot | None:
-        """Return a slot that can take a request, or None if all are busy."""
-        ...
-
-    def news(self) -> Iterator[tuple[Request, Event]]:
-        """Yield pending events, each with its request, after waiting briefly for the first."""
-        ...
 
 
 @dataclass(frozen=True)
@@ -147,9 +104,7 @@ def run_experiment(
         finished = _finished_before(experiment, plans + unwanted, place)
         plans += tuple(plan for plan in unwanted if plan.key in finished)  # kept, so their twins need not run
         _write_experiment(experiment, place.folder)
-        executor: Executor = (
-            ProcessExecutor(place, jobs) if backend is None else ThreadExecutor(place, backend, audience)
-        )
+        executor = ProcessExecutor(place, jobs) if backend is None else ThreadExecutor(place, backend, audience)
         with executor:
             dispatcher = _RunDispatcher(executor, place, audience, finished)
             try:
@@ -204,7 +159,7 @@ def name_of(plan: RunPlan) -> str:
 class _RunDispatcher:
     """Dispatcher of an experiment's runs, which collects their results and failures."""
 
-    executor: Executor
+    executor: ProcessExecutor | ThreadExecutor
     place: ExperimentPaths
     audience: ExperimentObserver
     finished: Mapping[RunKey, Results]  # by an earlier call

@@ -27,7 +27,6 @@ from raflora.simulation.clients.local_work import (
     LocalEvaluation,
     LocalTask,
     LocalUpdate,
-    WorkDiverged,
 )
 from raflora.simulation.data.contents import InputDigests
 from raflora.simulation.data.partition import Indices
@@ -35,6 +34,7 @@ from raflora.simulation.engine.run import RunProgress, RunResources, execute_run
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import RunKey
 from raflora.simulation.schedule import RunPlan
+from raflora.worker.trainer_protocol import Diverged
 
 CLASSES = 8
 FEATURES = 10
@@ -84,7 +84,7 @@ class NumpyWork:
                 bias -= rate * slope_bias
                 _prune(task, lora_A, lora_B)
             if not np.isfinite(loss) or not np.isfinite(lora_B).all():
-                raise WorkDiverged(f"the loss is {loss}")
+                raise Diverged(f"the loss is {loss}")
         adapter = Adapter({"dense": Factors(as_single(lora_A), as_single(lora_B))}, {"bias": as_single(bias)})
         return LocalUpdate(adapter, loss)
 

@@ -34,7 +34,8 @@ from raflora.coordinator.federation.head import Head
 from raflora.coordinator.manifest import Manifest, num_rounds_of
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
-from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
+from raflora.simulation.engine.driver import Setup
+from raflora.simulation.engine.federation import initialize_federation, publish_next
 from raflora.simulation.presets import preset_settings
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import load_data

@@ -10,7 +10,8 @@ from typing import Any, TypeAlias
 
 from pydantic import TypeAdapter
 
-from raflora.common.errors import InvalidRequest
+from raflora.common.errors import InvalidRequest, RafloraError
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.cursor import Cursor
 from raflora.common.recipe.partial_training import TimeLimit
@@ -35,6 +36,12 @@ REFERENCE_FILE = "reference/location.json"
 REPLAY_FILE = "replay.safetensors"  # in the state folder; it holds any system message of the records
 FACTS_FILE = "missed-facts.txt"  # in the state folder
 MAX_LINE_BYTES = 4 << 20  # enough for a spec with thousands of modules; a longer line is not a valid message
+
+
+class Diverged(RafloraError):
+    """The loss or a LoRA factor is no longer finite. A smaller learning rate may help."""
+
+    reason = "diverged"
 
 
 @dataclass(frozen=True)
@@ -308,6 +315,12 @@ class Loaded:
     token_layers: tuple[str, ...] | None = None  # see trainer/model/token_layers.py; None: not asked for, or not known
     prompting: Prompting | None = None  # of a language model; it stays at the site
     is_chat_model: bool = False  # it answers CheckRetention
+
+    @property
+    def spec(self) -> AdapterSpec:
+        """The shapes of the trained modules and tensors."""
+        modules = tuple(ModuleShape(*module) for module in self.modules)
+        return AdapterSpec(modules, tuple(TensorShape(*tensor) for tensor in self.tensors))
 
 
 @dataclass(frozen=True)

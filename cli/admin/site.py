@@ -65,7 +65,7 @@ def add(
         hint(f"site {name} already exists; nothing was changed")
         return
     check_replaceable(out, TOKEN_PREFIX)
-    address = coordinator or addresses_of(access.address)[0]  # older workers accept only a single address
+    address = coordinator or addresses_of(access.address)[0]
     site, token = access.issuer.invite(name, workers=workers, days=days, again=again or if_missing, address=address)
     access.record(f"site add {name} --workers {workers}")
     if out is not None:

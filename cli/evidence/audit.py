@@ -387,9 +387,7 @@ def _report(
         stdout_console().print(Text(f"{plain(notes[0])}\n", style="bold"), soft_wrap=True)  # one line, also in a file
         print("\n".join(map(plain, notes[1:])))
         for columns, *rows in tables:
-            table = open_table()
-            for name in columns:
-                table.add_column(name)
+            table = open_table(*columns)
             for row in rows:
                 table.add_row(*(Text(plain(cell)) for cell in row))
             print()

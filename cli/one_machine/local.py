@@ -227,10 +227,7 @@ def _show_ending(story: RunRecord, screen: LocalScreen) -> None:
 def metrics_table(summary: status_pb2.RoundSummary) -> Table:
     """Return a table with one row per site and one column per metric."""
     names = sorted({name for evaluation in summary.evaluations for name in evaluation.metrics})[:_SHOWN_METRICS]
-    table = open_table()
-    table.add_column("site")
-    for column in ("rank", "examples", *map(plain, names)):
-        table.add_column(column, justify="right")
+    table = open_table("site", ">rank", ">examples", *(f">{plain(name)}" for name in names))
     for site in _by_rank(summary):
         found = (value_of(site.metrics, name) for name in names)
         table.add_row(Text(plain(site.client_id)), str(site.lora_rank), str(site.num_examples), *found)

@@ -118,11 +118,7 @@ class LocalScreen(LiveScreen):
 
 def accuracy_table(stories: Sequence[RunRecord]) -> Table:
     """Return each site's accuracy with its copy of the final global adapter, with one column per federation."""
-    table = open_table()
-    table.add_column("site")
-    table.add_column("rank", justify="right")
-    for story in stories:
-        table.add_column(name_of(story), justify="right")
+    table = open_table("site", ">rank", *(f">{name_of(story)}" for story in stories))
     measured = [{e.client_id: e for e in story.last_round.evaluations} for story in stories]
     for site in sorted(measured[0].values(), key=lambda evaluation: (evaluation.lora_rank, evaluation.client_id)):
         found = (value_of(by_client[site.client_id].metrics, "accuracy") for by_client in measured)

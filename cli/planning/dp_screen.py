@@ -13,9 +13,7 @@ from raflora.cli.support.output import open_table
 def private_screen(forecast: PrivateForecast) -> RenderableType:
     """Render one row per batch size, and a warning about small sites."""
     best = forecast.best
-    table = open_table()
-    for heading in ("batch size", "accuracy gain kept", "training per round"):
-        table.add_column(heading, justify="right")
+    table = open_table(">batch size", ">accuracy gain kept", ">training per round")
     for batch in forecast.batches:
         table.add_row(
             str(batch.size),

@@ -163,10 +163,7 @@ def screen_of(found: ProbeReport) -> RenderableType:
 
 
 def _table(found: ProbeReport, probe: Probe) -> Table:
-    table = open_table()
-    for name in ("rank", "peak", "of memory", "examples/s"):
-        table.add_column(name, justify="right")
-    table.add_column("fits")
+    table = open_table(">rank", ">peak", ">of memory", ">examples/s", "fits")
     for level in levels_of(found):
         about = "" if level.is_measured else "about "
         table.add_row(

@@ -16,7 +16,7 @@ from raflora.cli.planning.probe import ProbeOptions, measure_machine
 from raflora.cli.planning.probe_federation import handshake_of
 from raflora.cli.planning.whole_time import Timings
 from raflora.cli.support.errors import Failed
-from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape
+from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.lora.codec import encode
 from raflora.common.lora.core_matrix import from_lora
 from raflora.common.lora.training_plan import TrainingPlan
@@ -87,10 +87,7 @@ class _Rehearsal:
             await self._trainer.stop()
 
     async def _timings(self, loaded: Loaded, probe: Probe, joining_seconds: float) -> Timings:
-        spec = AdapterSpec(
-            tuple(ModuleShape(*module) for module in loaded.modules),
-            tuple(TensorShape(*tensor) for tensor in loaded.tensors),
-        )
+        spec = loaded.spec
         given = self._untrained(spec)
         plan = Manifest.of(self._config, spec, loaded.base_model_digest).plan(1, "")
         speed = min(plan.batch_size, loaded.num_examples) / await self._step_seconds(given, plan)

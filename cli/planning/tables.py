@@ -18,7 +18,7 @@ from raflora.cli.planning.footprint import FLOAT32_BYTES, FRAMEWORK_BYTES
 from raflora.cli.planning.gpu_choice import GpuChoice
 from raflora.cli.planning.whole_time import WholeTime
 from raflora.cli.support.formatting import NOTHING, counted, human_seconds, named, percent, plain, rank_range
-from raflora.cli.support.output import open_table
+from raflora.cli.support.output import finite, open_table
 from raflora.common.modes import Protection
 from raflora.common.recipe.rules import personalizes_with_muon
 from raflora.common.text.formatting import human_bytes
@@ -119,7 +119,7 @@ def plan_json(plan: FederationPlan, assumed: PlanAssumptions) -> dict[str, Any]:
                 "sites": partition.sites,
                 "share": partition.share,
                 "average_factor": partition.average_factor,
-                "average_half_life_rounds": _finite(partition.half_life_rounds),
+                "average_half_life_rounds": finite(partition.half_life_rounds),
                 "raflora_factor": 1.0,
             }
             for partition in plan.partitions
@@ -235,10 +235,7 @@ def _header(plan: FederationPlan, assumed: PlanAssumptions) -> Text:
 
 def _sites_table(sites: Sequence[PlannedSite]) -> Table:
     """Render the rank that each site would be granted, and the reason."""
-    table = open_table()
-    table.add_column("site")
-    table.add_column("rank", justify="right", no_wrap=True)
-    table.add_column("reason")
+    table = open_table("site", ">rank", "reason")
     for site in sites:
         table.add_row(plain(site.name), str(site.rank), plain(site.reason))
     return table
@@ -246,11 +243,7 @@ def _sites_table(sites: Sequence[PlannedSite]) -> Table:
 
 def _levels_table(levels: Sequence[LevelPlan], assumed: PlanAssumptions) -> Table:
     """Render one row per quantity and one column per rank, with the basis of each row."""
-    table = open_table()
-    table.add_column("rank")
-    for level in levels:
-        table.add_column(str(level.rank), justify="right", no_wrap=True)
-    table.add_column("basis", no_wrap=True)
+    table = open_table("rank", *(f">{level.rank}" for level in levels), "basis")
     for row in _rows(assumed):
         cells = [row.cell(level) for level in levels]
         if any(cell != NOTHING for cell in cells):
@@ -295,11 +288,9 @@ def _rows(assumed: PlanAssumptions) -> tuple[_Row, ...]:
 def _totals_table(plan: FederationPlan, assumed: PlanAssumptions) -> Table:
     inputs = assumed.inputs
     num_rounds = num_rounds_of(inputs.config)
-    table = open_table()
-    table.add_column("at the coordinator")
-    for heading in ("per round", f"all {num_rounds} rounds" if num_rounds > 1 else "total"):
-        table.add_column(heading, justify="right", no_wrap=True)
-    table.add_column("basis", no_wrap=True)
+    table = open_table(
+        "at the coordinator", ">per round", f">all {num_rounds} rounds" if num_rounds > 1 else ">total", "basis"
+    )
     traffic = plan.traffic
     bytes_are = EXACT if traffic.is_exact and not (inputs.base.is_estimated or assumed.plans_rounds) else ESTIMATED
     seconds = plan.round_seconds
@@ -316,9 +307,7 @@ def _totals_table(plan: FederationPlan, assumed: PlanAssumptions) -> Table:
 
 def _collapse_table(partitions: Sequence[PlannedPartition]) -> Table:
     """Render, by method, the share of each partition's energy that survives a round without new signal."""
-    table = open_table()
-    for heading in ("ranks", "sites", "data share", "FlexLoRA keeps", "half-life", "raFLoRA keeps"):
-        table.add_column(heading, justify="right", no_wrap=True)
+    table = open_table(">ranks", ">sites", ">data share", ">FlexLoRA keeps", ">half-life", ">raFLoRA keeps")
     for partition in partitions:
         table.add_row(
             rank_range(partition.low, partition.high),
@@ -418,7 +407,3 @@ def _half_life(rounds: float) -> str:
     if math.isinf(rounds):
         return _INFINITE
     return f"{rounds:,.1f} rounds" if rounds else NOTHING
-
-
-def _finite(value: float) -> float | None:
-    return value if math.isfinite(value) else None

@@ -10,9 +10,9 @@ from raflora.common.text.durations import approximate_duration
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.state import Profile
 from raflora.coordinator.manifest import num_rounds_of, recipe_of, scores_answers
-from raflora.worker.agent.personalization.local_pass.candidates import MAX_SCORED_RECORDS
 from raflora.worker.agent.personalization.local_pass.plan import FRACTIONS, local_steps
 from raflora.worker.agent.personalization.recipe import FINE_TUNING_ROUNDS
+from raflora.worker.agent.personalization.runner import MAX_SCORED_RECORDS
 from raflora.worker.agent.personalization.selection import too_few_to_compare
 
 _COMPARED_MODELS = 4  # the base model, and the global, personalized and local-only adapters

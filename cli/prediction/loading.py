@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 DEFAULT_BATCH_SIZE = 32
 _PLACEHOLDERS = {"text_pair_column": "text_pair", "context_column": "context"}  # for inputs without a default column
-# The settings that an export of an earlier release does not record, by task.
+# The settings that an export without a record of its preprocessing leaves open, by task.
 _UNRECORDED = {
     "sequence-classification": ("max_length",),
     "token-classification": ("max_length",),

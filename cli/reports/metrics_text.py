@@ -272,7 +272,7 @@ def gains_words(gains: pb.GainsSummary, silent: int) -> tuple[str, str]:
 
 
 def mean_scope(gains: pb.GainsSummary) -> str:
-    """Return the words that follow "points", such as " of accuracy at 2 sites". An older coordinator gives none."""
+    """Return the words that follow "points", such as " of accuracy at 2 sites"."""
     where = f" at {counted(gains.mean_sites, 'site')}" if 0 < gains.mean_sites < gains.sites else ""
     how = f" with personalization, {100 * gains.global_mean:+.1f} without" if gains.personalized_sites else ""
     return f" of {plain(gains.metric_name)}{where}{how}" if gains.metric_name else ""

@@ -43,12 +43,6 @@ async def fetch_adapter(
     """
     wanted = partial(status_pb2.FetchAdapterRequest, lora_rank=rank, best=best, round=round, initial=initial)
     header = await fetch_header(connection, wanted())
-    if initial and header.round:
-        raise Failed(f"--initial: coordinator {connection.address} does not hand out the initial adapter; upgrade it")
-    if round not in (0, header.round):
-        raise Failed(
-            f"--round: coordinator {connection.address} hands out only its latest and best adapter; upgrade it"
-        )
     check_digest(header.digest, whose="published adapter")
     whole = beside.with_name(f".{beside.name}.{header.digest}")
     expected = ExpectedBlob(header.digest, header.size_bytes, whose="published adapter")

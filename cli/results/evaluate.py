@@ -18,7 +18,7 @@ from raflora.cli.results.origin import Origin, read_origin
 from raflora.cli.support.base_location import named_base
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import NOTHING, plain
-from raflora.cli.support.output import Format, print_screen
+from raflora.cli.support.output import Format, finite, print_screen
 from raflora.cli.support.own_files import check_replaceable
 from raflora.cli.support.site_model import adapter_in
 from raflora.common.errors import ConfigError
@@ -187,10 +187,7 @@ def report_of(benchmark: "Benchmark", scores: "list[Score]") -> dict[str, Any]:
         "base_model_digest": benchmark.base_model_digest or None,
         "lm_eval": version("lm-eval"),
         "limit": benchmark.limit,
-        "scores": [
-            {key: None if isinstance(value, float) and not math.isfinite(value) else value for key, value in row}
-            for row in (asdict(score).items() for score in scores)
-        ],
+        "scores": finite([asdict(score) for score in scores]),
     }
 
 

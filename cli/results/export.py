@@ -1,17 +1,10 @@
 """`raflora export`: save the published adapter as a standard PEFT folder, or merge it into its base model.
 
-Only --merged and --with-base need torch, and observer access to the coordinator is sufficient. Files are written to a
-staging folder and moved into place once they are complete. The preprocessing is the one that the sites reported;
---worker takes a language model's prompt format from one site's settings instead.
+Only --merged and --with-base need torch, and observer access to the coordinator is sufficient.
 """
 
 import json
-import os
-import secrets
-import shutil
 import sys
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from importlib.util import find_spec
@@ -21,11 +14,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from cyclopts import Parameter
 from cyclopts.types import UInt32
 
-from raflora.cli.results.card import CARD_FILE, CURVE_FILES, ExportDetails, card_of, figures_of, truncation_warning
+from raflora.cli.results.card import CARD_FILE, ExportDetails, card_of, figures_of, truncation_warning
 from raflora.cli.results.download import fetch_adapter, fetch_header, read_adapter
 from raflora.cli.results.hub import check_can_push, push
 from raflora.cli.results.layer_check import LayerCheck, check_layers
-from raflora.cli.results.llama_cpp.commands import ADAPTER_FILE, MERGED_FILE, MODELFILE
 from raflora.cli.results.loading import (
     CUSTOM_TASK,
     FEATURES,
@@ -43,8 +35,10 @@ from raflora.cli.results.origin import (
     record_from,
 )
 from raflora.cli.results.preprocessing import preprocessing_warnings, write_into_merged, write_template_with_defaults
+from raflora.cli.results.prompt_format import with_prompt_format
 from raflora.cli.results.report import ExportResult, Usage, as_json, lines_of
 from raflora.cli.results.sharing import Accept, audit_lines, check_may_leave, findings_on, read_source, recorded_risks
+from raflora.cli.results.staging import files_in, prepare_destination, staged
 from raflora.cli.results.vllm import (
     ACCEPTED_RANKS,
     Server,
@@ -62,36 +56,27 @@ from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import Format
-from raflora.cli.support.roles import settings_of
 from raflora.cli.support.site_model import adapter_in, best_in
 from raflora.cli.watching.rounds import list_rounds
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.target_range import in_target_units
 from raflora.common.reports.calibration import with_temperature
-from raflora.common.reports.preprocessing import CHANGED, CHAT, CHAT_DEFAULT, PROMPT_FORMAT, TEMPLATE, UNREPORTED
 from raflora.common.settings import identity_folder
 from raflora.common.system.digests import digest_of_file
 from raflora.common.tasks import task_spec
-from raflora.common.transport.connection import reach
+from raflora.common.transport.connection import fetch_status
 from raflora.common.version import software_version
-from raflora.v1 import status_pb2, status_pb2_grpc
+from raflora.v1 import status_pb2
 from raflora.worker.adapter_files.layer_names import published_name, renamed
-from raflora.worker.adapter_files.model_record import RECORD_FILE, write_origin
+from raflora.worker.adapter_files.model_record import write_origin
 from raflora.worker.adapter_files.peft_format import (
-    CHAT_TEMPLATE_FILE,
-    CONFIG_FILE,
     WEIGHTS_FILE,
     public_name,
     read_peft_folder,
     write_peft_folder,
 )
-from raflora.worker.adapter_files.prompting import PromptFormat
-from raflora.worker.agent.personalization.site_model import site_model
-from raflora.worker.config import ModelConfig, WorkerConfig
-from raflora.worker.data.loading import read_first
-from raflora.worker.data.records.conversations import PROMPT_RESPONSE, TEXT, format_of, is_chat
-from raflora.worker.readers.rows import DataError
+from raflora.worker.config import ModelConfig
 
 if TYPE_CHECKING:
     from raflora.cli.results.llama_cpp.export import GgufExport
@@ -99,12 +84,6 @@ if TYPE_CHECKING:
 _LLAMA_CPP = "llama.cpp"
 Dtype = Literal["auto", "float32", "bfloat16", "float16"]
 _WEIGHTS = ("model.safetensors", "model.safetensors.index.json", WEIGHTS_FILE)  # the first one found is hashed
-# Files from an earlier export that must be deleted: transformers would load a leftover adapter next to a model, and
-# would prefer a leftover single weights file to new shards.
-_EXPORT_FILE_PATTERNS = (
-    *(CONFIG_FILE, WEIGHTS_FILE, CARD_FILE, RECORD_FILE, CHAT_TEMPLATE_FILE, *CURVE_FILES),
-    *("config.json", "generation_config.json", "model*.safetensors", "model.safetensors.index.json"),
-)
 
 
 @Parameter(name="*")
@@ -211,7 +190,7 @@ async def export(
     elif base.model is None and base.revision is None and (near := from_ or connection.identity or identity_folder()):
         base = replace(base, model=local_base(near, published.origin) or None)
     if form.worker is not None and task_spec(published.origin.task).is_language_model:
-        published = replace(published, origin=_with_prompt_format(published.origin, form.worker))
+        published = replace(published, origin=with_prompt_format(published.origin, form.worker))
     audits = [*(each.warning for each in findings), *audit_lines(published.origin, source)]
     made = _with_warnings(_write_folder(folder, published, form, base, hub.push_to or folder.name), audits)
     if format == "table":
@@ -229,7 +208,7 @@ async def describe_export(folder: Path, connection: Connection, *, best: bool) -
     """Return the JSON report of a plain export without downloading the adapter: no files, but the weights' size."""
     form = ExportOptions()
     header = await fetch_header(connection, status_pb2.FetchAdapterRequest(best=best))
-    origin = await _fetch_origin(connection, header, form, best=best)
+    origin = await _fetch_origin(connection, header, form)
     place = ModelLocation(folder.name, origin.base_model, form.merged)
     today = datetime.now(UTC).date()
     details = ExportDetails(origin.rank, origin.rank, header.scaling, "", place, "float32", software_version(), today)
@@ -301,7 +280,7 @@ def _check_form(form: ExportOptions, origin: Origin) -> None:
 
 async def _from_coordinator(connection: Connection, form: ExportOptions, *, best: bool, beside: Path) -> LoadedAdapter:
     if form.round is None and not (best or form.initial):
-        best = (await _fetch_status(connection)).best.round > 0  # as in the status, round 0 is no result
+        best = (await fetch_status(connection)).best.round > 0  # as in the status, round 0 is no result
     download = await fetch_adapter(
         connection, form.rank, beside=beside, best=best, round=form.round or 0, initial=form.initial
     )
@@ -311,7 +290,7 @@ async def _from_coordinator(connection: Connection, form: ExportOptions, *, best
         raise Failed(str(error)) from None
     finally:
         download.path.unlink(missing_ok=True)
-    origin = await _fetch_origin(connection, download.header, form, best=best)
+    origin = await _fetch_origin(connection, download.header, form)
     adapter = with_temperature(adapter, len(origin.labels), origin.temperature)
     latest = await _fetch_latest(connection) if origin.round and (best or form.round) else None
     return LoadedAdapter(in_target_units(adapter, origin.task, origin.labels), download.header.scaling, origin, latest)
@@ -322,21 +301,8 @@ async def _fetch_latest(connection: Connection) -> PrivacySection:
     return privacy_section(record_from(header.privacy))
 
 
-async def _fetch_status(connection: Connection) -> status_pb2.FederationStatus:
-    async with reach(connection) as channel:
-        stub = status_pb2_grpc.StatusServiceStub(channel)
-        return (await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=connection.timeout_seconds)).status
-
-
-async def _fetch_origin(
-    connection: Connection, header: status_pb2.AdapterHeader, form: ExportOptions, *, best: bool
-) -> Origin:
-    status = await _fetch_status(connection)
-    if best and not status.HasField("best"):
-        raise Failed(
-            f"--best: coordinator {connection.address} (version {plain(status.software_version)}) has no "
-            "best adapter and sent the latest one; omit --best"
-        )
+async def _fetch_origin(connection: Connection, header: status_pb2.AdapterHeader, form: ExportOptions) -> Origin:
+    status = await fetch_status(connection)
     rounds = await list_rounds(connection)
     return origin_of(header, status, rounds.rounds, with_client_names=form.with_client_names)
 
@@ -549,103 +515,3 @@ def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOpt
     server = replace(server, has_chat_template=bool(origin.chat_template))
     warnings = (*unknown, *warnings_for(origin), *unknown_request(origin))
     return Usage(load, tuple(serve_lines(folder.name, str(folder), server)), warnings)
-
-
-def _with_prompt_format(origin: Origin, worker: Path) -> Origin:
-    """Return the record with the prompt format of the site with this settings file."""
-    settings = settings_of(WorkerConfig, worker, environ={})
-    own = site_model(settings.state_dir)
-    trained = own.record if own and own.record.manifest_digest == origin.manifest_digest else origin
-    defaults = trained.defaults
-    origin = replace(
-        origin,
-        chat_template=trained.chat_template or origin.chat_template,
-        answer_ends=trained.answer_ends or origin.answer_ends,
-        tokenizer_digest=trained.tokenizer_digest or origin.tokenizer_digest,
-    )
-    if task_spec(origin.task).is_vision_language:  # which has one format
-        system = settings.data.system_message
-        return replace(origin, asked=origin.asked and replace(origin.asked, system_message=system, defaults=defaults))
-    used = origin.preprocessing
-    asked = read_prompt_format(worker, None if used is None else origin.asked, origin.preprocessing_differs)
-    if used is not None and asked != origin.asked:
-        template = "" if asked.chat else asked.prompt_template
-        used = replace(used, prompt_format=CHAT if asked.chat else TEMPLATE, prompt_template=template)
-    return replace(origin, asked=replace(asked, defaults=defaults), preprocessing=used)
-
-
-def read_prompt_format(
-    worker: Path, recorded: PromptFormat | None = None, differs: Collection[str] = ()
-) -> PromptFormat:
-    """Return the prompt format of the site with this settings file. Raises ConfigError if it cannot be determined.
-
-    Where the site leaves `data.chat` to the federation, the `recorded` format decides if all sites reported it.
-    Otherwise the chat template is off, as in earlier releases, unless `differs` says that the federation prefers it.
-    """
-    # Environment overrides are meant for a worker on this machine, not for that site.
-    config = settings_of(WorkerConfig, worker, environ={})
-    data = config.data
-    is_unset = data.chat is None and data.prompt_template == "{prompt}"
-    if is_unset and recorded is not None and {PROMPT_FORMAT, UNREPORTED, CHANGED}.isdisjoint(differs):
-        data = data.model_copy(update={"chat": recorded.chat})
-    kind: str = data.format
-    if kind == "auto" and not data.chat:
-        try:
-            kind = format_of(read_first(data, offline=config.model.offline), data)
-        except DataError as error:
-            raise ConfigError(f"--worker {worker}: data.format is not set and cannot be detected: {error}") from None
-    if is_unset and kind == PROMPT_RESPONSE and CHAT_DEFAULT in differs:
-        raise ConfigError(
-            f"--worker {worker}: data.chat is not set, and the sites' reports do not show whether this site used the "
-            "chat template; set data.chat in a copy of the file: true if the site's tokenizer has a chat template and "
-            "its worker supports model.prefer_chat, otherwise false"
-        )
-    return PromptFormat(is_chat(kind, data), data.prompt_template, "" if kind == TEXT else data.system_message)
-
-
-def prepare_destination(folder: Path, *, overwrite: bool) -> Path:
-    """Create the folder's parent and return the folder's absolute path.
-
-    Raises ConfigError if the path is a file, or if the folder is not empty and `overwrite` is false.
-    """
-    if folder.exists() and not folder.is_dir():
-        raise ConfigError(f"{folder}: is a file; expected a folder")
-    if folder.is_dir() and not overwrite and any(folder.iterdir()):
-        raise ConfigError(f"{folder}: is not empty; choose another folder or pass --overwrite")
-    folder = folder.absolute()
-    folder.parent.mkdir(parents=True, exist_ok=True)
-    return folder
-
-
-@contextmanager
-def staged(folder: Path) -> Iterator[Path]:
-    """Yield an empty staging folder next to `folder`. Its contents are moved there on success, otherwise deleted."""
-    staging = folder.with_name(f".{folder.name}.{secrets.token_hex(4)}")
-    staging.mkdir(mode=0o700)
-    try:
-        yield staging
-        for name in files_in(staging):
-            (staging / name).chmod(0o600)
-        _put_in_place(staging, folder)
-    finally:
-        shutil.rmtree(staging, ignore_errors=True)
-
-
-def files_in(folder: Path) -> list[str]:
-    """Return the sorted relative POSIX paths of all files in the folder."""
-    return sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
-
-
-def _put_in_place(staging: Path, folder: Path) -> None:
-    if not folder.exists():
-        staging.rename(folder)
-        return
-    has_gguf = (folder / ADAPTER_FILE).exists() and (folder / MODELFILE).exists()
-    stale = (ADAPTER_FILE, MERGED_FILE) if has_gguf else ()  # a server would go on using the earlier adapter
-    for pattern in (*_EXPORT_FILE_PATTERNS, *stale):
-        for path in folder.glob(pattern):
-            path.unlink()
-    for name in files_in(staging):
-        target = folder / name
-        target.parent.mkdir(parents=True, exist_ok=True)
-        os.replace(staging / name, target)

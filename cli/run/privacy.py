@@ -121,9 +121,7 @@ def _screen(report: PrivacyReport, folder: Path) -> RenderableType:
 
 
 def _table(entries: Sequence[LedgerEntry]) -> Table:
-    table = open_table()
-    for heading in ("time", "federation", "round", "released", "noise multiplier"):
-        table.add_column(heading, justify="right" if heading in {"round", "noise multiplier"} else "left")
+    table = open_table("time", "federation", ">round", "released", ">noise multiplier")
     for each in entries:
         sampled = f"{counted(each.steps, 'DP-SGD step')} on {100 * each.sampling_rate:.1f} % of {each.num_examples:,}"
         released = _RELEASED.get(each.query, each.query) or sampled

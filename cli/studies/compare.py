@@ -34,10 +34,9 @@ from raflora.cli.studies.simulate import (
     failures_text,
     run_with_progress,
     select_variant,
-    stderr_console,
 )
 from raflora.cli.support.errors import ExitCode
-from raflora.cli.support.output import stdout_console
+from raflora.cli.support.output import stderr_console, stdout_console
 from raflora.cli.support.own_files import check_replaceable
 from raflora.common.errors import ConfigError
 from raflora.common.version import software_version

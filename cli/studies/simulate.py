@@ -25,7 +25,7 @@ from raflora.cli.studies.resolution import (
 )
 from raflora.cli.support.errors import ExitCode
 from raflora.cli.support.formatting import counted
-from raflora.cli.support.output import open_table, print_screen, stdout_console
+from raflora.cli.support.output import open_table, print_screen, stderr_console, stdout_console
 from raflora.common.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -194,11 +194,6 @@ def write_as_parquet(outcome: "ExperimentOutcome", folder: Path) -> None:
         write_parquet(outcome.results, folder)
     except ModuleNotFoundError as error:
         raise ConfigError(f'--parquet needs {error.name}: pip install "raflora[science]"') from None
-
-
-def stderr_console() -> Console:
-    """Return a console on stderr, which keeps stdout free for JSON output."""
-    return Console(stderr=True, markup=False, highlight=False, emoji=False)
 
 
 def _print_outcome(

@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raflora.cli.support.formatting import plain
-from raflora.cli.support.output import GAP, open_table
+from raflora.cli.support.output import GAP, finite, open_table
 from raflora.common.text.formatting import human_bytes
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.report.findings import findings_of
@@ -188,16 +188,5 @@ def outcome_json(experiment: ExperimentConfig, outcome: ExperimentOutcome, basel
         "failures": [{"run": name_of(plan), "why": sentence} for plan, sentence in outcome.failures],
         "missing": [name_of(plan) for plan in missing_runs(experiment, outcome)],
     }
-    cleaned: dict[str, Any] = _finite(content)
+    cleaned: dict[str, Any] = finite(content)
     return cleaned
-
-
-def _finite(value: Any) -> Any:
-    """Replace NaN and infinity with None recursively, because JSON cannot represent them."""
-    if isinstance(value, float):
-        return value if math.isfinite(value) else None
-    if isinstance(value, dict):
-        return {str(key): _finite(inner) for key, inner in value.items()}
-    if isinstance(value, list | tuple):
-        return [_finite(inner) for inner in value]
-    return value

@@ -1,6 +1,7 @@
 """Command output: either screens and borderless tables for people, or JSON for scripts, never both."""
 
 import json
+import math
 from types import TracebackType
 from typing import Any, Literal, Self
 
@@ -78,7 +79,24 @@ def _with_nulls(value: Any) -> Any:
     return [_with_nulls(each) for each in value] if isinstance(value, list) else value
 
 
-def open_table(*, shows_header: bool = True, below: int = 0) -> Table:
-    """Return an empty borderless table with a dim header. `below` is the number of blank lines after each row."""
-    padding = (0, GAP, below, 0)
-    return Table(box=None, pad_edge=False, header_style="dim", show_header=shows_header, padding=padding)
+def open_table(*headings: str, shows_header: bool = True, below: int = 0) -> Table:
+    """Return a borderless table with a dim header. `below` is the number of blank lines after each row.
+
+    A heading that starts with ">" marks a column of numbers, which are right-aligned and never wrap.
+    """
+    table = Table(box=None, pad_edge=False, header_style="dim", show_header=shows_header, padding=(0, GAP, below, 0))
+    for heading in headings:
+        is_numeric = heading.startswith(">")
+        table.add_column(heading.removeprefix(">"), justify="right" if is_numeric else "left", no_wrap=is_numeric)
+    return table
+
+
+def finite(value: Any) -> Any:
+    """Replace NaN and infinity with None recursively, because JSON cannot represent them."""
+    if isinstance(value, float):
+        return value if math.isfinite(value) else None
+    if isinstance(value, dict):
+        return {str(key): finite(inner) for key, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [finite(inner) for inner in value]
+    return value

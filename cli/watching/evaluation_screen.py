@@ -18,9 +18,6 @@ _MOST_LEVELS = 8  # ranks shown on one line
 
 def headline(summary: status_pb2.RoundSummary) -> tuple[str, str]:
     """Return the name and formatted value of the clients' main score, such as accuracy. The value is "-" if absent."""
-    if not summary.federated_metrics:  # the coordinator does not report this field
-        is_measured = any(not evaluation.central for evaluation in summary.evaluations)
-        return "accuracy", percent(summary.accuracy) if is_measured else NOTHING
     name = _score_name(summary.federated_metrics) or "accuracy"
     return name, value_of(summary.federated_metrics, name)
 
@@ -33,9 +30,6 @@ def headline_names(summaries: Iterable[status_pb2.RoundSummary]) -> list[str]:
 
 def eval_loss(summary: status_pb2.RoundSummary) -> str:
     """Return the clients' formatted evaluation loss, or "-" if it was not measured."""
-    if not summary.federated_metrics:
-        is_measured = any(not evaluation.central for evaluation in summary.evaluations)
-        return decimals(summary.eval_loss) if is_measured else NOTHING
     return value_of(summary.federated_metrics, LOSS)
 
 
@@ -98,10 +92,7 @@ def evaluations_table(summaries: Iterable[status_pb2.RoundSummary]) -> Table | N
         columns[f"{name} by rank"] = [_levels(summary.rank_levels, name) for summary in evaluated]
     if has_evaluators:
         columns["central evaluators"] = [_format_metrics(summary.central_metrics) for summary in evaluated]
-    table = open_table()
-    table.add_column("round", justify="right", no_wrap=True)
-    for heading in columns:
-        table.add_column(heading)
+    table = open_table(">round", *columns)
     for summary, *cells in zip(evaluated, *columns.values(), strict=True):
         table.add_row(str(summary.round), *(cell or NOTHING for cell in cells))
     return table

@@ -1,43 +1,20 @@
 """The chart of the sites' gains over local-only training, for the terminal and the dashboard. Pure."""
 
 from dataclasses import dataclass
-from typing import Protocol
+from typing import TYPE_CHECKING, TypeAlias
 
 from raflora.cli.reports.metrics_text import gains_words, mean_scope
 from raflora.cli.watching.advice import count_unreported_gains
 from raflora.v1 import status_pb2 as pb
 
+if TYPE_CHECKING:
+    from raflora.worker.agent.personalization.gain import Gain
+
 MAX_BARS = 6
 _VERDICTS = {"better": "better", "worse": "worse", "unclear": "inconclusive"}
 
 
-class SiteGain(Protocol):
-    """A site's gain, read from the site's own file or from the coordinator."""
-
-    @property
-    def alone(self) -> float:
-        """The local-only baseline's score, from 0 to 1, on the site's test records."""
-        ...
-
-    @property
-    def together(self) -> float:
-        """The global adapter's score on the same records."""
-        ...
-
-    @property
-    def home(self) -> float:
-        """The personalized adapter's score on the same records."""
-        ...
-
-    @property
-    def give_or_take(self) -> float:
-        """The half-width of the gain's 95% confidence interval."""
-        ...
-
-    @property
-    def kept(self) -> str:
-        """Which of the three adapters the site keeps."""
-        ...
+SiteGain: TypeAlias = "Gain | pb.Gain"  # from the site's own file, or from the coordinator
 
 
 @dataclass(frozen=True)
@@ -64,7 +41,7 @@ class GainChart:
 
 
 def gain_chart(status: pb.FederationStatus) -> GainChart:
-    """Lay out the chart. A coordinator of an earlier release sends no site's gain, so its chart has no bars."""
+    """Lay out the chart."""
     gains = status.gains
     shown = gains.site_gains[:MAX_BARS]
     ends = [0.0, *(end for site in shown for end in _interval(site.gain))]

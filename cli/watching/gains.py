@@ -6,7 +6,6 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.reports.metrics_text import gains_words
 from raflora.cli.support.formatting import NOTHING, percent, plain
 from raflora.cli.support.output import open_table
 from raflora.cli.watching.gain_chart import Bar, GainChart, SiteGain, format_gain
@@ -15,15 +14,6 @@ from raflora.v1 import status_pb2
 _KEPT = {"alone": "local-only", "together": "global", "home": "personalized"}  # column heading by Gain.kept value
 _WIDTH = 21  # cells
 _STYLES = {"better": "green", "worse": "red", "unclear": "dim"}
-
-
-def gains_line(gains: status_pb2.GainsSummary, silent: int = 0) -> Text:
-    """Render "Gain over local-only training: +4.1 points of accuracy; 7 of 10 sites better, 3 inconclusive".
-
-    `silent` is the number of sites that report no gain.
-    """
-    mean, rest = gains_words(gains, silent)
-    return Text.assemble(("Gain over local-only training: ", "dim"), (mean, "bold"), rest)
 
 
 def gain_of(client: status_pb2.ClientSummary) -> str:
@@ -35,12 +25,7 @@ def gain_of(client: status_pb2.ClientSummary) -> str:
 
 def gains_table(gains: Mapping[str, SiteGain]) -> Table:
     """Return a table of each site's three scores and the gain of the kept adapter over the local-only baseline."""
-    table = open_table()
-    table.add_column("site")
-    for column in ("local-only", "global", "personalized"):
-        table.add_column(column, justify="right")
-    table.add_column("keeps")
-    table.add_column("gain (points)", justify="right")
+    table = open_table("site", ">local-only", ">global", ">personalized", "keeps", ">gain (points)")
     for site, gain in sorted(gains.items()):
         shares = map(percent, (gain.alone, gain.together, gain.home))
         better = "0.0" if gain.kept == "alone" else format_gain(gain)

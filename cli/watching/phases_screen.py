@@ -31,10 +31,9 @@ def phases_table(summaries: Sequence[status_pb2.RoundSummary]) -> Table | None:
     for summary in measured:
         for phase in summary.phases:
             totals[phase.name] += phase.seconds
-    table = open_table()
-    table.add_column("seconds spent on")
-    for heading in (f"round {measured[-1].round}", f"since round {measured[0].round}", "share"):
-        table.add_column(heading, justify="right")
+    table = open_table(
+        "seconds spent on", f">round {measured[-1].round}", f">since round {measured[0].round}", ">share"
+    )
     for name, seconds in totals.items():
         share = seconds / (sum(totals.values()) or 1.0)
         table.add_row(Text(_TITLES.get(name) or plain(name)), last.get(name, NOTHING), f"{seconds:.1f}", f"{share:.0%}")

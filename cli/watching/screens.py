@@ -17,12 +17,11 @@ from rich.text import Text
 from raflora.cli.reports.screens import metrics_screen
 from raflora.cli.support.formatting import NOTHING, counted, decimals, human_seconds, named, percent, plain, rank_range
 from raflora.cli.support.output import open_table
-from raflora.cli.watching.advice import count_unreported_gains
 from raflora.cli.watching.evaluation_screen import best_line, eval_loss, evaluation_lines, headline, headline_names
 from raflora.cli.watching.gain_chart import gain_chart
-from raflora.cli.watching.gains import chart_screen, gain_of, gains_line
+from raflora.cli.watching.gains import chart_screen, gain_of
 from raflora.cli.watching.summary import QUALITY, answers_in, shown_forecast, shown_reports
-from raflora.cli.watching.training_screen import training_lines, verdict_line
+from raflora.cli.watching.training_screen import training_lines
 from raflora.common.text.formatting import human_bytes
 from raflora.v1 import status_pb2
 
@@ -43,13 +42,10 @@ def status_screen(
     status: status_pb2.FederationStatus, notice: str = "", *, is_brief: bool = False, shows_more: bool = False
 ) -> Group:
     """Render the full status. `notice` is a message about the connection, such as "reconnecting ..."."""
-    parts: list[RenderableType] = [federation_header(status)]
-    if status.HasField("summary"):
-        is_over = status.phase == status_pb2.PHASE_FINISHED
-        parts += [Text(), summary_table(status, is_brief=is_brief and not is_over, shows_more=shows_more)]
-        parts += [Text()] if status.warnings or notice else []
-    elif status.verdict.never_evaluated:
-        parts.append(verdict_line(status.verdict))
+    is_over = status.phase == status_pb2.PHASE_FINISHED
+    summary = summary_table(status, is_brief=is_brief and not is_over, shows_more=shows_more)
+    parts: list[RenderableType] = [federation_header(status), Text(), summary]
+    parts += [Text()] if status.warnings or notice else []
     parts += [Text(f"! {plain(warning)}", style="yellow") for warning in status.warnings]
     if notice:
         parts.append(Text(notice, style="bold yellow"))
@@ -66,8 +62,6 @@ def status_screen(
         parts += [round_line(last, status.num_rounds), *evaluation_lines(last, is_one_model=status.whole_adapter)]
     if status.HasField("best"):
         parts.append(best_line(status))
-    if status.HasField("gains") and not status.HasField("summary"):
-        parts.append(gains_line(status.gains, count_unreported_gains(status)))
     parts += [*training_lines(status), Text(), traffic_line(status)]
     return Group(*parts, *_closing_lines(status))
 
@@ -143,7 +137,7 @@ def phase_name(phase: status_pb2.Phase) -> str:
 
 def assignments_table(assignments: Iterable[status_pb2.AssignmentStatus]) -> Table:
     """Render the open round, with one row and one progress bar per client."""
-    table = _table("client", ">rank", "activity", "progress", ">loss", ">last seen", "last failure")
+    table = open_table("client", ">rank", "activity", "progress", ">loss", ">last seen", "last failure")
     for assignment in assignments:
         silent = human_seconds(assignment.silent_seconds)
         table.add_row(
@@ -189,7 +183,7 @@ def energy_bar(share: float, width: int) -> str:
 
 def energy_comparison(left_title: str, left: Partitions, right_title: str, right: Partitions) -> Table:
     """Render the energies of two methods side by side. Both must have the same partitions."""
-    table = _table(">ranks", left_title, ">", right_title, ">")
+    table = open_table(">ranks", left_title, ">", right_title, ">")
     for one, other in zip(left, right, strict=True):
         table.add_row(
             rank_range(one.low, one.high),
@@ -284,7 +278,7 @@ def _rounds_without(summaries: Sequence[status_pb2.RoundSummary], left_out: Cont
     measured = [*(f">{name}" for name in shares), ">loss"]
     headings = [">round", *measured, ">rho", ">effective rank", "contributors", ">up", ">down", ">seconds"]
     shown = [name for name in headings if name.removeprefix(">") not in left_out]
-    table = _table(*shown)
+    table = open_table(*shown)
     for summary in summaries:
         name, value = headline(summary)
         cells = {
@@ -346,7 +340,7 @@ def _clients_without(clients: Sequence[status_pb2.ClientSummary], left_out: Cont
         shown.remove("version")
     if "rank reason" in shown:
         shown.remove("granted by")
-    table = _table(*shown)
+    table = open_table(*shown)
     widths = {
         "client": min(max(map(len, ("client", *(client.client_id for client in clients)))), _ID_WIDTH),
         "rank reason": _REASON_WIDTH,
@@ -396,15 +390,6 @@ def _granted_by(rank_reason: str) -> str:
         return NOTHING
     word = plain(rank_reason).replace(":", " ").split()[0]
     return "operator" if word == "set" else word
-
-
-def _table(*headings: str) -> Table:
-    """Return a borderless table. A heading that starts with ">" marks a right-aligned numeric column."""
-    table = open_table()
-    for heading in headings:
-        numbers = heading.startswith(">")
-        table.add_column(heading.removeprefix(">"), justify="right" if numbers else "left", no_wrap=numbers)
-    return table
 
 
 def _activity(assignment: status_pb2.AssignmentStatus) -> str:

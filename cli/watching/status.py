@@ -135,7 +135,7 @@ class LineView:
         for change in status.changes:
             if change not in self._last.changes:
                 self._print(change_line(change))
-        has_ended = status.phase == status_pb2.PHASE_FINISHED and status.HasField("summary")
+        has_ended = status.phase == status_pb2.PHASE_FINISHED
         if status.verdict.next_step and _verdict_key(status) != _verdict_key(self._last):
             self._print(verdict_line(status.verdict, with_next_step=not has_ended))
         if has_ended:

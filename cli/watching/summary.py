@@ -12,16 +12,14 @@ _QUOTED_COMMAND = re.compile(r"`raflora (export|audit --all-sites)[^`]*")
 
 
 def answers_in(status: pb.FederationStatus) -> dict[str, pb.Answer]:
-    """Return the answers by their questions. A coordinator of an earlier release has none."""
-    if not status.HasField("summary"):
-        return {}
+    """Return the answers by their questions."""
     summary = status.summary
     return {QUALITY: summary.quality, "What protects it?": summary.protection, "What now?": summary.next_step}
 
 
 def with_identity(status: pb.FederationStatus, identity: Path | None) -> pb.FederationStatus:
     """Return the status with the user's `--identity` in the operator's commands, so that they can be pasted."""
-    if identity is None or not status.HasField("summary"):
+    if identity is None:
         return status
     option = f" --identity {shlex.quote(str(identity))}"
     changed = deepcopy(status)
@@ -33,11 +31,6 @@ def with_identity(status: pb.FederationStatus, identity: Path | None) -> pb.Fede
     return changed
 
 
-def has_finished(status: pb.FederationStatus) -> bool:
-    """Return whether the federation has its result. A coordinator of an earlier release sends only the phase."""
-    return status.has_finished or status.phase == pb.PHASE_FINISHED
-
-
 def shown_reports(status: pb.FederationStatus) -> list[pb.MetricsReport]:
     """Return the reports by class. An empty one explains why counts are missing, unless the mode has none."""
     return [report for report in status.reports if report.metrics or status.summary.mode != "private"]
@@ -45,12 +38,11 @@ def shown_reports(status: pb.FederationStatus) -> list[pb.MetricsReport]:
 
 def shown_forecast(status: pb.FederationStatus) -> str:
     """Return the forecast of rank collapse, or an empty string if there is no collapse to come."""
-    is_over = has_finished(status)
-    return "" if is_over or status.forecast.factor == 1 else status.forecast.sentence
+    return "" if status.has_finished or status.forecast.factor == 1 else status.forecast.sentence
 
 
 def shows_verdict(status: pb.FederationStatus) -> bool:
-    """Return whether the verdict adds a trend to the summary, or there is no summary."""
+    """Return whether the verdict adds a trend to the summary."""
     if status.summary.score.has_too_few:
         return status.verdict.trend == "unstable"
-    return not status.HasField("summary") or status.verdict.trend not in ("", "unknown")
+    return status.verdict.trend not in ("", "unknown")

@@ -16,17 +16,15 @@ _STYLES = {"improving": "green", "overfitting": "yellow", "unstable": "yellow", 
 
 
 def training_lines(status: status_pb2.FederationStatus) -> Iterator[Text]:
-    """Yield the lines on training. A coordinator of an earlier release has none."""
+    """Yield the lines on training. There are none before the federation is initialized."""
     if not status.HasField("training"):
         return
     yield Text()
     yield Text(f"Learning rate: {status.learning_rate:.3g}{_place_in_schedule(status)}")
     if shows_verdict(status) and not status.verdict.never_evaluated:  # that comes first on the screen
-        yield verdict_line(status.verdict, with_next_step=not status.HasField("summary"))
+        yield verdict_line(status.verdict, with_next_step=False)
     if status.HasField("warm_start"):
         yield Text(f"Warm start: {plain(status.warm_start.sentence)}", style="dim")
-    if status.HasField("initial_round") and not status.HasField("summary"):
-        yield initial_line(status.initial_round)
     yield from map(change_line, status.changes[-_CHANGES_SHOWN:])
     if status.last_round.round:
         earlier = "..., " if len(status.kept_rounds) > _KEPT_SHOWN else ""

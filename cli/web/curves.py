@@ -18,7 +18,7 @@ Scores = tuple[str, float | None, float | None]  # label, score (such as accurac
 
 def curve_point(summary: pb.RoundSummary) -> dict[str, Any]:
     """Return the values that the dashboard keeps for one round."""
-    federated = federated_metrics(summary)
+    federated = summary.federated_metrics
     central = summary.central_metrics
     noised = {"interval": [_number(federated, LOW), _number(federated, HIGH)], "chance": _number(federated, CHANCE)}
     return {
@@ -37,7 +37,7 @@ def curve_point(summary: pb.RoundSummary) -> dict[str, Any]:
             [part.low, part.high, json_number(part.energy_share), part.contributors, part.rounds_uncovered]
             for part in summary.partitions
         ],
-        "owners": [part.owners if part.HasField("owners") else part.contributors for part in summary.partitions],
+        "owners": [part.owners for part in summary.partitions],
         "balanced": _number(federated, "balanced_accuracy"),
         "effective_rank": json_number(summary.effective_rank),
         "updates": len(summary.contributions),
@@ -57,13 +57,6 @@ def curve_point(summary: pb.RoundSummary) -> dict[str, Any]:
 def round_seconds(summary: pb.RoundSummary) -> float:
     """Return the time from the start of a round to the end of its evaluation."""
     return summary.training_seconds + summary.aggregation_seconds + summary.evaluation_seconds
-
-
-def federated_metrics(summary: pb.RoundSummary) -> Mapping[str, float]:
-    """Return the clients' combined metrics. An older coordinator reports only accuracy and loss."""
-    if summary.federated_metrics or not any(not evaluation.central for evaluation in summary.evaluations):
-        return summary.federated_metrics
-    return {"accuracy": summary.accuracy, LOSS: summary.eval_loss}
 
 
 def scores_in(metrics: Mapping[str, float]) -> tuple[str, float | None, float | None]:

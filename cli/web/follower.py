@@ -150,7 +150,8 @@ class Follower:
             page = await stub.ListClients(request, timeout=TIMEOUT_SECONDS)
             clients.extend(page.clients)
             more = page.more and len(page.clients) > 0
-        self._board.list_clients(clients, await _data_report(stub))
+        data = await stub.GetDataReport(pb.GetDataReportRequest(), timeout=TIMEOUT_SECONDS)
+        self._board.list_clients(clients, data.report)
         self._listed = snapshot
 
     def _report_disconnect(self, reason: str) -> None:
@@ -164,16 +165,6 @@ class Follower:
             trailing = {key: value for key, value in error.trailing_metadata() or () if isinstance(value, str)}
             return str(error_from_status(error.code().name, error.details() or "", trailing, self._source.address))
         return str(error) or f"coordinator {self._source.address} cannot be reached: the request timed out"
-
-
-async def _data_report(stub: "StatusServiceAsyncStub") -> pb.DataReport | None:
-    """Fetch the data report, or return None if the coordinator is too old to have one."""
-    try:
-        return (await stub.GetDataReport(pb.GetDataReportRequest(), timeout=TIMEOUT_SECONDS)).report
-    except grpc.aio.AioRpcError as error:
-        if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
-            raise
-        return None
 
 
 async def _with_timeout(

@@ -13,7 +13,7 @@ from raflora.cli.reports.metrics_text import baseline_verdict, gains_words, mean
 from raflora.cli.support.formatting import named
 from raflora.cli.watching.advice import advice_for, count_unreported_gains, describe_change
 from raflora.cli.watching.gain_chart import gain_chart
-from raflora.cli.watching.summary import answers_in, has_finished, shown_forecast, shown_reports, shows_verdict
+from raflora.cli.watching.summary import answers_in, shown_forecast, shown_reports, shows_verdict
 from raflora.cli.web.curves import curve_point
 from raflora.cli.web.numbers import json_number
 from raflora.common.reports.retention import GLOBAL_ADAPTER, Retention
@@ -93,7 +93,7 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
 
 def verdict_of(status: pb.FederationStatus, conditions: Sequence[str]) -> Mapping[str, str]:
     """Summarize the federation's health as a kind (well, waits, look or done) and a short label."""
-    if has_finished(status):
+    if status.has_finished:
         return {
             "kind": "done",
             "words": "Finished, but never evaluated" if status.verdict.never_evaluated else "Finished",
@@ -130,7 +130,7 @@ def seconds_left(status: pb.FederationStatus, recent_seconds: Sequence[float]) -
         return None
     if status.HasField("pace") and not status.paused:
         return json_number(status.pace.seconds_left)
-    if has_finished(status) or status.paused or not recent_seconds:
+    if status.has_finished or status.paused or not recent_seconds:
         return None
     rounds = status.num_rounds - status.last_round.round
     return json_number(max(0, rounds) * sum(recent_seconds) / len(recent_seconds))

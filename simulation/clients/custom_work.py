@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from raflora.common.errors import ConfigError
-from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors
 from raflora.common.lora.codec import Layout, WireDtype, decode, encode
 from raflora.common.lora.core_matrix import core_spec, slice_and_core_spec
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder, quantize_adapter
@@ -25,12 +25,11 @@ from raflora.simulation.clients.local_work import (
     LocalEvaluation,
     LocalTask,
     LocalUpdate,
-    WorkDiverged,
 )
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import ScriptConfig, WorkerConfig
-from raflora.worker.trainer_protocol import End, Evaluate, Load, ModelOrder, RemainderFile, Train
+from raflora.worker.trainer_protocol import Diverged, End, Evaluate, Load, ModelOrder, RemainderFile, Train
 
 _DTYPE = WireDtype.FLOAT32  # values reach the script and come back without rounding
 _TASK_SECONDS = 86_400.0
@@ -51,10 +50,7 @@ class CustomScriptWork:
         config = WorkerConfig.model_validate({"trainer": settings.model_dump()})
         loaded = self._run(self._trainer.load(Load(config.model_dump_json(), order, "simulation")))
         self.base_model_digest = loaded.base_model_digest
-        self.spec = AdapterSpec(
-            tuple(ModuleShape(*module) for module in loaded.modules),
-            tuple(TensorShape(*tensor) for tensor in loaded.tensors),
-        )
+        self.spec = loaded.spec
 
     def close(self) -> None:
         """Let the script finish, then remove the temporary files."""
@@ -122,8 +118,8 @@ class CustomScriptWork:
         try:
             return self._runner.run(work)
         except TaskFailed as error:
-            if error.word == WorkDiverged.reason:
-                raise WorkDiverged(str(error)) from None
+            if error.word == Diverged.reason:
+                raise Diverged(str(error)) from None
             raise
 
     def _update_spec(self, task: LocalTask) -> AdapterSpec:

@@ -39,11 +39,3 @@ class AdapterDistributor:
     @cached_property
     def _quantized(self) -> QuantizedAdapter:
         return quantize_adapter(self.adapter, self.manifest.adapter.remainder)
-
-
-Slice = ReceivedAdapter
-
-
-def slice_of(manifest: Manifest, adapter: Adapter, rank: int) -> ReceivedAdapter:
-    """Return what a client of this rank receives, for an adapter that is distributed only once."""
-    return AdapterDistributor(manifest, adapter).for_rank(rank)

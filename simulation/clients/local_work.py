@@ -11,7 +11,6 @@ from typing import Literal, Protocol, TypeVar, runtime_checkable
 import numpy as np
 from numpy.typing import NDArray
 
-from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.lora.drift import Drift
 from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS, HeadStatistics, OutputLayer
@@ -28,12 +27,6 @@ from raflora.worker.trainer_protocol import Privacy
 Given = TypeVar("Given")
 Result = TypeVar("Result")
 BaseChange = Mapping[str, NDArray[np.float64]]  # by module: the delta added to the frozen weight, [out, in]
-
-
-class WorkDiverged(RafloraError):
-    """Training or evaluation produced a non-finite value; a smaller learning rate may help."""
-
-    reason = "diverged"
 
 
 @dataclass(frozen=True)
@@ -136,32 +129,26 @@ class LocalWork(Protocol):
     @property
     def spec(self) -> AdapterSpec:
         """The adapted modules and their shapes."""
-        ...
 
     @property
     def base_model_digest(self) -> str:
         """The digest of the base model's weights."""
-        ...
 
     def train(self, task: LocalTask) -> LocalUpdate:
-        """Train the client's slice on its examples; the same task gives the same bytes. Raises WorkDiverged."""
-        ...
+        """Train the client's slice on its examples; the same task gives the same bytes. Raises Diverged."""
 
     def evaluate(
         self, adapter: Adapter, examples: EvaluationSet, *, scaling: float, remainder: Remainder = NO_REMAINDER
     ) -> LocalEvaluation:
-        """Evaluate an adapter. Raises WorkDiverged."""
-        ...
+        """Evaluate an adapter. Raises Diverged."""
 
     def judge(
         self, adapter: Adapter, examples: Indices, *, scaling: float, remainder: Remainder = NO_REMAINDER
     ) -> ExampleScores:
-        """Score an adapter on each of these examples of the training data. Raises WorkDiverged."""
-        ...
+        """Score an adapter on each of these examples of the training data. Raises Diverged."""
 
     def put_base(self, change: BaseChange) -> None:
         """Set the frozen weights to the original weights plus `change`. An empty change restores them exactly."""
-        ...
 
 
 @runtime_checkable
@@ -170,7 +157,6 @@ class StatisticsWork(LocalWork, Protocol):
 
     def collect(self, task: StatisticsTask) -> HeadStatistics:
         """Return the client's head statistics."""
-        ...
 
 
 @runtime_checkable
@@ -178,8 +164,7 @@ class SketchWork(LocalWork, Protocol):
     """A LocalWork that computes basis sketches and input moments."""
 
     def sketch(self, task: SketchTask) -> Adapter:
-        """Return the client's basis sketch. Raises WorkDiverged."""
-        ...
+        """Return the client's basis sketch. Raises Diverged."""
 
 
 @runtime_checkable
@@ -188,7 +173,6 @@ class SumWork(LocalWork, Protocol):
 
     def clipped_sum(self, task: SumTask) -> NDArray[np.float64]:
         """Return the exact values of the client's noised sum."""
-        ...
 
 
 @runtime_checkable
@@ -197,8 +181,6 @@ class ParallelWork(LocalWork, Protocol):
 
     def expect(self, tasks: Sequence[LocalTask | SumTask]) -> None:
         """Announce the tasks that `train` or `clipped_sum` will get, in this order, unless the round is aborted."""
-        ...
 
     def run(self, function: Callable[[Given], Result], each: Sequence[Given], /) -> Iterable[Result]:
         """Map a function in parallel, using the trainers, which are idle while a round is aggregated."""
-        ...

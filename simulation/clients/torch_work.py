@@ -32,7 +32,6 @@ from raflora.simulation.clients.local_work import (
     SketchTask,
     StatisticsTask,
     SumTask,
-    WorkDiverged,
 )
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.population import SimulatedClient
@@ -61,7 +60,6 @@ from raflora.worker.trainer.tasks.record_scores import linearized
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.time_limit import StopInTime
 from raflora.worker.trainer.training import (
-    Diverged,
     Pruning,
     TrainerCache,
     TrainingOptions,
@@ -129,10 +127,7 @@ class TorchWork:
         deck = self._deck_of(task.client.train) if task.uses_flashcards else None
         options = replace(_options_of(task, self._last, kept, replay), flashcards=deck)
         trains = train_slice_with_moments if task.sends_moments else train_slice
-        try:
-            update, outcome = trains(self._model, own, _training_of(task), report=keep, options=options)
-        except Diverged as error:
-            raise WorkDiverged(str(error)) from error
+        update, outcome = trains(self._model, own, _training_of(task), report=keep, options=options)
         train_loss = outcome.metrics["train_loss"]
         if not self._has_trained:
             self._has_trained = True
@@ -169,18 +164,15 @@ class TorchWork:
     def sketch(self, task: SketchTask) -> Adapter:
         """See SketchWork."""
         write_adapter(self._model, task.adapter, scaling=task.scaling)
-        try:
-            return collect_sketch(
-                self._model,
-                _Selection(self._examples.train, task.client.train.tolist()),
-                task.plan,
-                task.rank,
-                collator=self._examples.collator,
-                memory_batch=None,
-                report=_ignore_progress,
-            )
-        except Diverged as error:
-            raise WorkDiverged(str(error)) from error
+        return collect_sketch(
+            self._model,
+            _Selection(self._examples.train, task.client.train.tolist()),
+            task.plan,
+            task.rank,
+            collator=self._examples.collator,
+            memory_batch=None,
+            report=_ignore_progress,
+        )
 
     def clipped_sum(self, task: SumTask) -> Numbers:
         """See SumWork."""
@@ -246,12 +238,7 @@ class TorchWork:
     ) -> WorkOutcome:
         """Evaluate the loaded adapter on these examples and pass the predictions to `look`."""
         collator = self._examples.collator
-        try:
-            return evaluate(
-                self._model, examples, collator=collator, memory_batch=None, report=_ignore_progress, look=look
-            )
-        except Diverged as error:
-            raise WorkDiverged(str(error)) from error
+        return evaluate(self._model, examples, collator=collator, memory_batch=None, report=_ignore_progress, look=look)
 
     def _knowledge_of(self, examples: EvaluationSet) -> Knowledge:
         """Ask the loaded adapter for the facts of these training examples."""
@@ -263,10 +250,7 @@ class TorchWork:
             records = self._dialogues_of(examples.indices[:MAX_REFERENCES])
             self._facts[key] = asked_facts(records, lambda number: [sample[number]], tokenizer)
         pace = EvaluationOptions(None, _ignore_progress)
-        try:
-            return check_facts(self._model, self._facts[key], self._examples.collator, pace).knowledge
-        except Diverged as error:
-            raise WorkDiverged(str(error)) from error
+        return check_facts(self._model, self._facts[key], self._examples.collator, pace).knowledge
 
     def _deck_of(self, examples: Indices) -> Deck | None:
         if (key := examples.tobytes()) not in self._decks:

@@ -31,7 +31,6 @@ from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import ClassName, Row
 
 DIGITS = "digits"
-ENTITIES = "token-classification"
 _PART_SEED = 77  # for the fixed subsamples of max_train and max_test
 
 

@@ -16,14 +16,15 @@ from statistics import fmean
 from raflora.common.recipe.epoch_parts import examples_in_round, plan_for_site
 from raflora.coordinator.manifest import num_rounds_of, passes_of
 from raflora.simulation.clients.distribution import AdapterDistributor
-from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, ParallelWork, WorkDiverged
+from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, ParallelWork
 from raflora.simulation.data.population import SimulatedClient, pooled_client
+from raflora.simulation.engine.driver import Setup
 from raflora.simulation.engine.evaluation import evaluation_rows, evaluation_sets
-from raflora.simulation.engine.federation import Setup
 from raflora.simulation.engine.rows import DIVERGED
 from raflora.simulation.results import ALONE, POOLED, AccuracyRow, Results, RunRow
 from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
 from raflora.worker.agent.personalization.recipe import single_run
+from raflora.worker.trainer_protocol import Diverged
 
 MAX_PENDING_CLIENTS = 64  # the maximum number of trained adapters that wait in memory for evaluation
 
@@ -37,7 +38,7 @@ def run_local_baseline(run: RunPlan, setup: Setup, told: Callable[[int], None]) 
     try:
         rows, cpu_seconds = _pooled_rows(run, setup) if run.arm.pooled else (_local_rows(run, setup, told), math.nan)
         status = FINISHED
-    except WorkDiverged as error:
+    except Diverged as error:
         status = f"{DIVERGED}: {error}"
         rows = []
         if isinstance(setup.work, ParallelWork):
@@ -60,7 +61,7 @@ def run_local_baseline(run: RunPlan, setup: Setup, told: Callable[[int], None]) 
 
 
 def _local_rows(run: RunPlan, setup: Setup, on_progress: Callable[[int], None]) -> list[AccuracyRow]:
-    """Train and evaluate every client, grouped by rank (all under the largest when tuning). Raises WorkDiverged."""
+    """Train and evaluate every client, grouped by rank (all under the largest when tuning). Raises Diverged."""
     work = setup.work
     is_tuning = run.key.stage == TUNING
     clients = sorted(setup.population, key=lambda client: (client.rank, client.client_id))

@@ -8,10 +8,9 @@ from math import ceil
 from raflora.common.lora.adapter import Adapter
 from raflora.common.reports.knowledge import Knowledge
 from raflora.coordinator.aggregation.method import MethodOptions
-from raflora.simulation.clients.local_work import EvaluationSet, ExampleScores, LocalTask, LocalWork, WorkDiverged
+from raflora.simulation.clients.local_work import EvaluationSet, ExampleScores, LocalTask, LocalWork
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.population import SimulatedClient
-from raflora.worker.agent.personalization.local_pass.candidates import MAX_SCORED_RECORDS
 from raflora.worker.agent.personalization.local_pass.plan import (
     FRACTIONS,
     Choice,
@@ -25,7 +24,9 @@ from raflora.worker.agent.personalization.local_pass.plan import (
 )
 from raflora.worker.agent.personalization.local_pass.ranks import truncated
 from raflora.worker.agent.personalization.recipe import Stage
+from raflora.worker.agent.personalization.runner import MAX_SCORED_RECORDS
 from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.trainer_protocol import Diverged
 
 
 @dataclass(frozen=True)
@@ -50,24 +51,24 @@ class SimulatedSite:
                 evidence |= {each: self._evidence(self.candidate(received, update, each)) for each in FRACTIONS if each}
                 choice = choose(evidence)
                 found[Kept.HOME] = self.candidate(received, update, choice.fraction)
-        except WorkDiverged:
+        except Diverged:
             return Choice(Kept.TOGETHER), found
         if alone is not None:
-            with suppress(WorkDiverged):
+            with suppress(Diverged):
                 baseline = self.train_alone(alone, received.rank)
                 choice = choose(evidence, replace(self._evidence(baseline), knowledge=Knowledge()))
                 found[Kept.ALONE] = baseline
         return choice, found
 
     def for_what_is_left(self, received: SiteAdapter, stage: Stage) -> Stage | None:
-        """Return the pass that the client still needs, if any. Raises WorkDiverged."""
+        """Return the pass that the client still needs, if any. Raises Diverged."""
         train = self.client.train
         sample = EvaluationSet("validation", train[:: ceil(len(train) / MAX_SCORED_RECORDS)])
         found = self.work.evaluate(received.adapter, sample, scaling=self.scaling, remainder=received.remainder)
         return for_what_is_left(stage, missed_share(self.knowledge(received), found.metrics))
 
     def train_alone(self, stage: Stage, global_rank: int) -> SiteAdapter:
-        """Train from the base model. Raises WorkDiverged."""
+        """Train from the base model. Raises Diverged."""
         start = untrained(self.work.spec, rank=self.client.rank, global_rank=global_rank)
         return self.candidate(start, self.train(start, stage), 1.0)
 
@@ -76,11 +77,11 @@ class SimulatedSite:
         return truncated(interpolated(start, update, fraction), start.rank, scaling=self.scaling)
 
     def scores(self, candidate: SiteAdapter, examples: Indices) -> ExampleScores:
-        """Score each of these examples. Raises WorkDiverged."""
+        """Score each of these examples. Raises Diverged."""
         return self.work.judge(candidate.adapter, examples, scaling=self.scaling, remainder=candidate.remainder)
 
     def knowledge(self, candidate: SiteAdapter) -> Knowledge:
-        """Count the client's facts that a candidate knows. Raises WorkDiverged."""
+        """Count the client's facts that a candidate knows. Raises Diverged."""
         facts = EvaluationSet("facts", self.client.train)
         return self.work.evaluate(
             candidate.adapter, facts, scaling=self.scaling, remainder=candidate.remainder
@@ -91,7 +92,7 @@ class SimulatedSite:
         return Evidence(found.losses, found.outcomes.tolist(), self.knowledge(candidate))
 
     def train(self, start: SiteAdapter, stage: Stage) -> Adapter:
-        """Run a stage, and return its update. Raises WorkDiverged."""
+        """Run a stage, and return its update. Raises Diverged."""
         return self.work.train(self.task_for(start, stage)).adapter
 
     def task_for(self, start: SiteAdapter, stage: Stage) -> LocalTask:

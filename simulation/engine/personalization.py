@@ -19,9 +19,9 @@ from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.common.tasks import Target, task_spec
 from raflora.coordinator.manifest import counts_facts
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
-from raflora.simulation.clients.local_work import ExampleScores, LocalTask, StatisticsTask, StatisticsWork, WorkDiverged
+from raflora.simulation.clients.local_work import ExampleScores, LocalTask, StatisticsTask, StatisticsWork
 from raflora.simulation.data.population import SimulatedClient
-from raflora.simulation.engine.federation import Checkpoint, Setup
+from raflora.simulation.engine.driver import Checkpoint, Setup
 from raflora.simulation.engine.local_pass import SimulatedSite
 from raflora.simulation.results import GainRow, RunKey
 from raflora.worker.agent.personalization.class_prior import with_class_prior
@@ -38,6 +38,7 @@ from raflora.worker.agent.personalization.selection import (
     share,
     with_better_personalization,
 )
+from raflora.worker.trainer_protocol import Diverged
 
 
 @dataclass(frozen=True)
@@ -109,7 +110,7 @@ def _train_local_only(
     steps = last.plan.local_steps + sum(plan.local_steps for plan in rounds)
     try:
         return _trained(finished, client, initial, replace(last, plan=replace(last.plan, local_steps=steps)))
-    except WorkDiverged:
+    except Diverged:
         return None
 
 
@@ -126,7 +127,7 @@ def _best_baseline(
     attempts = [each for each in (alone, own) if each is not None]
     if attempts and rounds:
         stage = extra_stage(rounds, client.num_examples, has_own_head=own is not None)
-        with suppress(WorkDiverged):
+        with suppress(Diverged):
             attempts.append(_trained(finished, client, attempts[-1], stage))
     scores = [_score_examples(finished, client, each) for each in reversed(attempts)]
     return max(scores, key=lambda each: float(each.outcomes[: client.validation.size].sum()), default=None)
@@ -168,7 +169,7 @@ def _personalize(
     start = received if alone is None else replace(received, adapter=from_both(alone.adapter, received.adapter))
     try:
         return _trained(finished, client, start, fine_tuning_stage(rounds)) if rounds else received
-    except WorkDiverged:
+    except Diverged:
         return received
 
 
@@ -215,7 +216,7 @@ def gain_of_local_pass(
 def _trained(
     finished: FinishedFederation, client: SimulatedClient, start: ReceivedAdapter, stage: Stage
 ) -> ReceivedAdapter:
-    """Train the adapter for one stage and return the result. Raises WorkDiverged."""
+    """Train the adapter for one stage and return the result. Raises Diverged."""
     manifest = finished.setup.manifest
     task = LocalTask(
         client=client,
@@ -235,7 +236,7 @@ def _score_examples(finished: FinishedFederation, client: SimulatedClient, recei
     scaling = finished.setup.manifest.scaling(client.rank)
     try:
         return finished.setup.work.judge(received.adapter, held_out, scaling=scaling, remainder=received.remainder)
-    except WorkDiverged:
+    except Diverged:
         return ExampleScores(np.zeros(held_out.size), None)
 
 

@@ -11,7 +11,7 @@ from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.state import Phase, State, part_of
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.data.population import SimulatedClient
-from raflora.simulation.engine.federation import has_diverged
+from raflora.simulation.engine.driver import has_diverged
 from raflora.simulation.results import AccuracyRow, PartitionRow, Results, RoundRow, RunKey, RunRow
 from raflora.simulation.schedule import FINISHED, RunPlan
 

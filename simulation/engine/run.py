@@ -29,20 +29,12 @@ from raflora.coordinator.config import (
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.manifest import Manifest, num_rounds_of
 from raflora.simulation.clients.distribution import AdapterDistributor
-from raflora.simulation.clients.local_work import LocalWork, WorkDiverged
+from raflora.simulation.clients.local_work import LocalWork
 from raflora.simulation.data.contents import InputDigests
 from raflora.simulation.data.population import SimulatedClient, make_population, pooled_client
+from raflora.simulation.engine.driver import Candidate, Checkpoint, CheckpointUpdate, Evaluations, RoundCallbacks, Setup
 from raflora.simulation.engine.evaluation import evaluation_rows, evaluation_sets
-from raflora.simulation.engine.federation import (
-    Candidate,
-    Checkpoint,
-    CheckpointUpdate,
-    Evaluations,
-    RoundCallbacks,
-    Setup,
-    initialize_federation,
-    publish_next,
-)
+from raflora.simulation.engine.federation import initialize_federation, publish_next
 from raflora.simulation.engine.local_baseline import run_local_baseline
 from raflora.simulation.engine.personalization import FinishedFederation, gains_of
 from raflora.simulation.engine.rows import results_of
@@ -51,6 +43,7 @@ from raflora.simulation.experiment import PRESET_SECTIONS, ModelSection
 from raflora.simulation.presets import preset_round_lengths, preset_settings
 from raflora.simulation.results import Results, RunRow
 from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
+from raflora.worker.trainer_protocol import Diverged
 
 SETTINGS_FORMAT = 2
 
@@ -213,7 +206,7 @@ def settings_of(
 
 
 def _dump(section: Section, *, newer: set[str]) -> dict[str, Any]:
-    """Return a section as JSON. Its `newer` settings are omitted at their defaults, so that older runs stay valid."""
+    """Return a section as JSON. Its `newer` settings are omitted at their defaults, since stored runs may lack them."""
     unset = newer - section.model_dump(exclude_defaults=True).keys()
     return section.model_dump(mode="json", exclude=unset)
 
@@ -315,11 +308,9 @@ class _RunObserver:
         for rank in ranks:
             try:
                 got = handout.for_rank(rank)
-                # Not every LocalWork accepts a remainder.
-                extra: dict[str, Any] = {"remainder": got.remainder} if got.remainder else {}
-                evaluate = partial(work.evaluate, got.adapter, scaling=manifest.scaling(rank), **extra)
+                evaluate = partial(work.evaluate, got.adapter, scaling=manifest.scaling(rank), remainder=got.remainder)
                 rows += evaluation_rows(evaluate, sets, number=number, rank=rank)
-            except (WorkDiverged, NotFinite):
+            except (Diverged, NotFinite):
                 diverged.append(rank)
         self._accuracy = math.nan if manifest.adapter.global_rank in diverged else rows[-1]["accuracy"]
         return Evaluations(tuple(rows), tuple(diverged))

@@ -31,7 +31,7 @@ from raflora.coordinator.stores.lock import StateLock, lock_state_folder
 from raflora.simulation.clients.local_work import BaseChange
 from raflora.simulation.engine.base_change import base_content, base_of
 from raflora.simulation.engine.drift import drifts_content, drifts_of
-from raflora.simulation.engine.federation import Checkpoint, CheckpointUpdate
+from raflora.simulation.engine.driver import Checkpoint, CheckpointUpdate
 from raflora.simulation.engine.momenta import momenta_content, momenta_of
 from raflora.simulation.engine.traffic import BaseDownloads
 from raflora.simulation.engine.transfers import TransferFiles

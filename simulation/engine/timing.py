@@ -17,7 +17,7 @@ class Speed:
 
     examples_per_second: float
     bytes_per_second: float = inf
-    uploads_partial_updates: bool = True  # False: it always takes all steps, as a worker up to 0.6.0 does
+    uploads_partial_updates: bool = True  # False: it always takes all steps, as with DP-SGD
 
 
 @dataclass(frozen=True)

@@ -61,11 +61,9 @@ class RemoteTrainer(Protocol):
 
     def ask(self, order: TrainerRequest, encoded: EncodingCallback = lambda *_: None) -> Any:
         """Send a request and wait for the response, reporting progress to `encoded`. Raises TrainerLost."""
-        ...
 
     def end(self) -> None:
         """Stop the trainer immediately. A pending `ask` raises TrainerLost."""
-        ...
 
 
 class Backend(Protocol):
@@ -74,23 +72,18 @@ class Backend(Protocol):
     @property
     def is_far(self) -> bool:
         """Whether some trainers may run on machines that lack this machine's files."""
-        ...
 
     def devices(self) -> Sequence[Device]:
         """Return the devices that are currently available."""
-        ...
 
     def trouble(self) -> str:
         """Return a warning, with advice, about a problem that may soon stop this process; empty if there is none."""
-        ...
 
     def start(self, device: Device) -> RemoteTrainer:
         """Start a trainer on the device. It may still be loading when this returns."""
-        ...
 
     def close(self) -> None:
         """Release the backend's resources."""
-        ...
 
 
 @dataclass(eq=False)

@@ -91,7 +91,6 @@ class RequestHandler(Protocol):
 
     def carry_out(self, order: Any) -> Any:
         """Execute a request and return the response, which may describe an error."""
-        ...
 
 
 @dataclass(eq=False)

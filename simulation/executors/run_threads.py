@@ -43,11 +43,9 @@ class Observer(Protocol):
 
     def staffed(self, nodes: Mapping[str, NodeView]) -> None:
         """Report the trainers on each node. Called repeatedly."""
-        ...
 
     def warned(self, sentence: str) -> None:
         """Report a lost trainer and its consequence, or a problem that may soon stop the experiment."""
-        ...
 
 
 @dataclass(eq=False)

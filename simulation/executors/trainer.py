@@ -10,27 +10,23 @@ import traceback
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from operator import methodcaller
 from pathlib import Path
 from typing import Any, TypeAlias
 
 from raflora.common.errors import RafloraError
-from raflora.common.lora.adapter import Adapter, AdapterSpec
-from raflora.common.lora.remainder import Remainder
+from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.settings import disable_native_jit
 from raflora.common.version import software_version
 from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.config import BaseModelConfig
 from raflora.simulation.clients.local_work import (
     BaseChange,
-    EvaluationSet,
     LocalTask,
-    SketchTask,
-    StatisticsTask,
     SumTask,
 )
 from raflora.simulation.data.contents import InputDigests
 from raflora.simulation.data.feature_files import EncodingCallback
-from raflora.simulation.data.partition import Indices
 from raflora.simulation.executors.inputs import Input, MissingInputs, store_input, with_inputs
 from raflora.simulation.executors.resources import ExperimentPaths, ResourceCache, describe_error, resource_key
 from raflora.simulation.experiment import ExperimentConfig
@@ -86,23 +82,10 @@ class PutBase:
 
 
 @dataclass(frozen=True)
-class Evaluate:
-    """A request to evaluate an adapter. The response is a LocalEvaluation."""
+class CallWork:
+    """A request to call a method of the trainer's LocalWork. The response is its result."""
 
-    adapter: Adapter
-    examples: EvaluationSet
-    scaling: float
-    remainder: Remainder
-
-
-@dataclass(frozen=True)
-class ScoreExamples:
-    """A request to score an adapter on each example. The response is an ExampleScores."""
-
-    adapter: Adapter
-    examples: Indices
-    scaling: float
-    remainder: Remainder
+    method: methodcaller
 
 
 @dataclass(frozen=True)
@@ -113,20 +96,9 @@ class MapFunction:
     each: Sequence[Any]
 
 
-# The response to a LocalTask is a LocalUpdate, and to a StatisticsTask a HeadStatistics.
+# The response to a LocalTask is a LocalUpdate, and to a SumTask its values.
 TrainerRequest: TypeAlias = (
-    Hello
-    | WhichDevice
-    | Load
-    | StoreFiles
-    | PutBase
-    | LocalTask
-    | StatisticsTask
-    | SketchTask
-    | SumTask
-    | Evaluate
-    | ScoreExamples
-    | MapFunction
+    Hello | WhichDevice | Load | StoreFiles | PutBase | LocalTask | SumTask | CallWork | MapFunction
 )
 
 
@@ -174,7 +146,7 @@ class Trainer:
             sys.stderr.flush()
             return TrainerRequestFailed(describe_error(error))
 
-    def _answer(self, order: TrainerRequest) -> Any:  # noqa: C901 - one case for each request
+    def _answer(self, order: TrainerRequest) -> Any:
         match order:
             case Hello():
                 return software_version()
@@ -188,17 +160,10 @@ class Trainer:
                 return self._work.put_base(order.change)
             case LocalTask():
                 return self._work.train(order)
-            case StatisticsTask():
-                return self._work.collect(order)
-            case SketchTask():
-                return self._work.sketch(order)
             case SumTask():
                 return self._work.clipped_sum(order)
-            case Evaluate():
-                extra = {"remainder": order.remainder} if order.remainder else {}  # not every LocalWork accepts it
-                return self._work.evaluate(order.adapter, order.examples, scaling=order.scaling, **extra)
-            case ScoreExamples():
-                return self._work.judge(order.adapter, order.examples, scaling=order.scaling, remainder=order.remainder)
+            case CallWork():
+                return order.method(self._work)
             case MapFunction():
                 with blas().limit(limits=1):
                     return [order.function(given) for given in order.each]

@@ -2,28 +2,22 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
+from operator import methodcaller
 from typing import Any
 
 from raflora.common.errors import RafloraError
-from raflora.common.lora.adapter import Adapter
-from raflora.common.lora.head_statistics import HeadStatistics, Numbers
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.simulation.clients.local_work import (
     BaseChange,
-    EvaluationSet,
-    ExampleScores,
     Given,
-    LocalEvaluation,
     LocalTask,
-    LocalUpdate,
     Result,
     SketchTask,
     StatisticsTask,
     SumTask,
 )
-from raflora.simulation.data.partition import Indices
 from raflora.simulation.executors.pool import Job, Pool
-from raflora.simulation.executors.trainer import Evaluate, Load, Loaded, MapFunction, ScoreExamples, TrainerRequest
+from raflora.simulation.executors.trainer import CallWork, Load, Loaded, MapFunction, TrainerRequest
 
 
 class PooledWork:
@@ -43,25 +37,20 @@ class PooledWork:
             answer.cancel()
         self._submitted = {id(task): (task, self._submit(task)) for task in tasks}
 
-    def train(self, task: LocalTask) -> LocalUpdate:
-        """See LocalWork."""
-        update: LocalUpdate = self._result_of(task)
-        return update
+    def train(self, task: LocalTask | SumTask) -> Any:
+        """Return the result of a task, which may have been submitted before."""
+        _, answer = self._submitted.pop(id(task), (task, None))
+        return (answer or self._submit(task)).result()
 
-    def collect(self, task: StatisticsTask) -> HeadStatistics:
+    clipped_sum = train
+
+    def collect(self, task: StatisticsTask) -> Any:
         """See StatisticsWork."""
-        found: HeadStatistics = self._submit(task).result()
-        return found
+        return self._call("collect", task)
 
-    def sketch(self, task: SketchTask) -> Adapter:
+    def sketch(self, task: SketchTask) -> Any:
         """See SketchWork."""
-        found: Adapter = self._submit(task).result()
-        return found
-
-    def clipped_sum(self, task: SumTask) -> Numbers:
-        """See SumWork."""
-        found: Numbers = self._result_of(task)
-        return found
+        return self._call("sketch", task)
 
     def run(self, function: Callable[[Given], Result], each: Sequence[Given], /) -> Iterable[Result]:
         """Map a function over the trainers, or locally if any may be remote: sending all updates would be slower."""
@@ -75,27 +64,20 @@ class PooledWork:
             return map(function, each)
         return [results[number % size][number // size] for number in range(len(each))]
 
-    def evaluate(
-        self, adapter: Adapter, examples: EvaluationSet, *, scaling: float, remainder: Remainder = NO_REMAINDER
-    ) -> LocalEvaluation:
+    def evaluate(self, *given: Any, scaling: float, remainder: Remainder = NO_REMAINDER) -> Any:
         """See LocalWork."""
-        found: LocalEvaluation = self._submit(Evaluate(adapter, examples, scaling, dict(remainder))).result()
-        return found
+        return self._call("evaluate", *given, scaling=scaling, remainder=dict(remainder))
 
-    def judge(
-        self, adapter: Adapter, examples: Indices, *, scaling: float, remainder: Remainder = NO_REMAINDER
-    ) -> ExampleScores:
+    def judge(self, *given: Any, scaling: float, remainder: Remainder = NO_REMAINDER) -> Any:
         """See LocalWork."""
-        judged: ExampleScores = self._submit(ScoreExamples(adapter, examples, scaling, dict(remainder))).result()
-        return judged
+        return self._call("judge", *given, scaling=scaling, remainder=dict(remainder))
 
     def put_base(self, change: BaseChange) -> None:
         """Set the base model change, which each trainer receives with its next request."""
         self._base = change
 
-    def _result_of(self, task: LocalTask | SumTask) -> Any:
-        _, answer = self._submitted.pop(id(task), (task, None))
-        return (answer or self._submit(task)).result()
+    def _call(self, method: str, *given: Any, **named: Any) -> Any:
+        return self._submit(CallWork(methodcaller(method, *given, **named))).result()
 
     def _submit(self, order: TrainerRequest, *, is_urgent: bool = False) -> Future[Any]:
         return self._pool.submit(Job(self._load, order, self._base), is_urgent=is_urgent)

@@ -24,7 +24,8 @@ from raflora.coordinator.stores.journal import SqlJournal
 from raflora.simulation.clients.local_work import LocalWork
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient, make_population
-from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
+from raflora.simulation.engine.driver import Setup
+from raflora.simulation.engine.federation import initialize_federation, publish_next
 from raflora.simulation.engine.run import RunProgress, RunResources, coordinator_config, execute_run
 from raflora.simulation.schedule import RunPlan
 from raflora.v1 import admin_pb2, status_pb2

@@ -24,8 +24,8 @@ from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.tasks.language import language_trainer
 from raflora.worker.trainer.tasks.language.language_trainer import choose_kernels
 from raflora.worker.trainer.tasks.task import Preparation
-from raflora.worker.trainer.training import Diverged, Pruning, WorkOutcome, evaluate, train
-from raflora.worker.trainer_protocol import ModelOrder
+from raflora.worker.trainer.training import Pruning, WorkOutcome, evaluate, train
+from raflora.worker.trainer_protocol import Diverged, ModelOrder
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 from origins import ORIGIN
 
-from raflora.cli.results.export import read_prompt_format
 from raflora.cli.results.loading import ModelLocation, loading_lines
 from raflora.cli.results.origin import Origin, read_origin
+from raflora.cli.results.prompt_format import read_prompt_format
 from raflora.cli.results.vllm import (
     ACCEPTED_RANKS,
     Server,

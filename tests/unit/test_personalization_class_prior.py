@@ -19,7 +19,8 @@ from raflora.coordinator.federation.head import Head
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import ExampleScores, LocalTask, LocalUpdate
 from raflora.simulation.data.population import make_population
-from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
+from raflora.simulation.engine.driver import Setup
+from raflora.simulation.engine.federation import initialize_federation, publish_next
 from raflora.simulation.engine.personalization import FinishedFederation, gains_of
 from raflora.simulation.engine.run import coordinator_config
 from raflora.simulation.results import GainRow, header_of, read_rows

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raflora.cli.results.export import read_prompt_format
+from raflora.cli.results.prompt_format import read_prompt_format
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.reports.preprocessing import CHANGED, CHAT, TEMPLATE, UNREPORTED, Preprocessing

@@ -11,12 +11,13 @@ from numpy_site import NumpyWork, material_on, run_plan
 from simulated_rows import key
 
 from raflora.common.errors import ConfigError
-from raflora.simulation.clients.local_work import LocalTask, LocalUpdate, WorkDiverged
+from raflora.simulation.clients.local_work import LocalTask, LocalUpdate
 from raflora.simulation.data.population import make_population
 from raflora.simulation.engine.run import execute_run
 from raflora.simulation.report.gains import gains_table, is_clearly_worse, summarize_gains
 from raflora.simulation.results import GainRow, Results, read_results
 from raflora.simulation.schedule import RunPlan, check_arms
+from raflora.worker.trainer_protocol import Diverged
 
 UNLIKE = {"clients__alpha": 0.05, "clients__per_round": 12, "clients__min_examples": 10, "home__test": 0.3}
 
@@ -77,7 +78,7 @@ def test_diverged_fine_tuning_leaves_a_client_the_global_adapter(tmp_path: Path)
     class Diverging(NumpyWork):
         def train(self, task: LocalTask) -> LocalUpdate:
             if task.decays:
-                raise WorkDiverged("the loss is nan")
+                raise Diverged("the loss is nan")
             return super().train(task)
 
     results = played(tmp_path, Diverging(), **UNLIKE)

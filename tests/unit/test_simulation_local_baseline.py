@@ -7,7 +7,6 @@ import pytest
 from numpy_site import NumpyWork, material_on, run_plan
 
 from raflora.common.errors import ConfigError
-from raflora.simulation.clients.local_work import WorkDiverged
 from raflora.simulation.engine.run import execute_run
 from raflora.simulation.experiment import Arm
 from raflora.simulation.report.render import ExperimentReport, render
@@ -15,6 +14,7 @@ from raflora.simulation.report.summary import rivals_of, summarize
 from raflora.simulation.results import Results, read_results
 from raflora.simulation.runner import final_accuracy
 from raflora.simulation.schedule import check_arms, first_plans
+from raflora.worker.trainer_protocol import Diverged
 
 ALONE = {"alone": True}
 
@@ -78,7 +78,7 @@ def test_one_client_that_diverges_leaves_no_mean_of_the_others(tmp_path):
     class Diverging(NumpyWork):
         def train(self, task):
             if task.client.rank == 8:
-                raise WorkDiverged("the loss is nan")
+                raise Diverged("the loss is nan")
             return super().train(task)
 
     results = played(tmp_path, Diverging())

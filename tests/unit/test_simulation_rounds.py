@@ -15,12 +15,13 @@ from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.codec import MAX_MAGNITUDE, Layout, digest_of, encode
 from raflora.coordinator.federation.events import AdapterPublished, RankSet, RoundOpened, TaskFailed, UpdateAccepted
-from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, LocalUpdate, WorkDiverged
+from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, LocalUpdate
 from raflora.simulation.data.population import make_population
-from raflora.simulation.engine.federation import has_diverged
+from raflora.simulation.engine.driver import has_diverged
 from raflora.simulation.engine.run import RunProgress, execute_run
 from raflora.simulation.results import Results, read_results
 from raflora.simulation.schedule import RunPlan
+from raflora.worker.trainer_protocol import Diverged
 
 PRUNING = {"method": "hetlora", "prune_share": 0.5, "prune_penalty": 0.05}
 
@@ -201,7 +202,7 @@ class Blurred(NumpyWork):
     def evaluate(self, adapter: Adapter, examples: EvaluationSet, **more: Any) -> LocalEvaluation:
         self._left -= 1
         if adapter.rank in self._ranks and self._left < 0:
-            raise WorkDiverged("the loss is nan")
+            raise Diverged("the loss is nan")
         return super().evaluate(adapter, examples, **more)
 
 
@@ -222,7 +223,7 @@ def test_a_run_finishes_if_its_evaluation_recovers(tmp_path: Path) -> None:
         def evaluate(self, *arguments: Any, **more: Any) -> LocalEvaluation:
             self.evaluations += 1
             if self.evaluations == 1:
-                raise WorkDiverged("the loss is nan")
+                raise Diverged("the loss is nan")
             return super().evaluate(*arguments, **more)
 
     results = results_of(run_plan(), tmp_path, Once())

@@ -11,10 +11,11 @@ from numpy_site import FEATURES, NumpyWork, journal_of, material_on, run_plan
 
 from raflora.common.errors import ConfigError
 from raflora.coordinator.federation.events import RoundOpened, TaskFailed
-from raflora.simulation.clients.local_work import LocalTask, LocalUpdate, WorkDiverged
+from raflora.simulation.clients.local_work import LocalTask, LocalUpdate
 from raflora.simulation.engine.run import RunProgress, execute_run
 from raflora.simulation.results import Results, read_results
 from raflora.simulation.schedule import RunPlan
+from raflora.worker.trainer_protocol import Diverged
 
 METHODS = [
     "fedit",
@@ -263,7 +264,7 @@ class Refusing(NumpyWork):
 
     def train(self, task: LocalTask) -> LocalUpdate:
         if task.client.client_id in self._clients:
-            raise WorkDiverged("the loss is nan")
+            raise Diverged("the loss is nan")
         return super().train(task)
 
 

@@ -11,7 +11,8 @@ from raflora.common.errors import ConfigError, CorruptStore, StateInUse
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.data.contents import CONTENTS_FILE, InputDigests, claim_contents, digest_of_examples
 from raflora.simulation.data.population import make_population
-from raflora.simulation.engine.federation import Setup, initialize_federation
+from raflora.simulation.engine.driver import Setup
+from raflora.simulation.engine.federation import initialize_federation
 from raflora.simulation.engine.run import coordinator_config, execute_run
 from raflora.simulation.engine.run_store import FINISHED_FILE, SETTINGS_FILE, RunStore
 from raflora.simulation.results import FILE_NAMES, GainRow, Results, read_results

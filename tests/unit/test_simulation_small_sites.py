@@ -12,7 +12,8 @@ from raflora.coordinator.config import BaseModelConfig
 from raflora.coordinator.federation.small_sites import may_skip
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.data.population import SimulatedClient
-from raflora.simulation.engine.federation import Setup, initialize_federation
+from raflora.simulation.engine.driver import Setup
+from raflora.simulation.engine.federation import initialize_federation
 from raflora.simulation.engine.run import coordinator_config, execute_run
 
 SIZES = (3000, 2000, 1000, 500, 200, 100)

@@ -12,7 +12,7 @@ from raflora.common.lora.codec import encode
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.config import TrainingConfig
 from raflora.coordinator.manifest import build_plan
-from raflora.simulation.clients.local_work import EvaluationSet, LocalTask, LocalUpdate, WorkDiverged
+from raflora.simulation.clients.local_work import EvaluationSet, LocalTask, LocalUpdate
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.base_change import accumulated
@@ -23,6 +23,7 @@ from raflora.simulation.experiment import ExperimentConfig
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.model.adapter import load_model
+from raflora.worker.trainer_protocol import Diverged
 
 pytestmark = pytest.mark.torch
 
@@ -74,7 +75,7 @@ def test_neither_an_evaluation_nor_a_client_that_diverged_changes_a_byte_of_the_
     first = bytes_of(work.train(task))
     work.evaluate(task.adapter, TEST, scaling=1.0)
     assert bytes_of(work.train(task)) == first
-    with pytest.raises(WorkDiverged):
+    with pytest.raises(Diverged):
         work.train(task_of(work, client_of("ada", 0), rate=1e30))
     assert bytes_of(work.train(task)) == first
 
@@ -155,7 +156,7 @@ def test_the_penalty_of_a_client_that_may_prune_pulls_its_last_directions_down(w
 
 
 def test_divergence_raises_work_diverged(work: TorchWork) -> None:
-    with pytest.raises(WorkDiverged, match="learning rate"):
+    with pytest.raises(Diverged, match="learning rate"):
         work.train(task_of(work, client_of("ada", 0), rate=1e30))
 
 

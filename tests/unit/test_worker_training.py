@@ -32,8 +32,8 @@ from raflora.worker.site_state.split_rule import SplitMethod, SplitRule
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.task import Preparation
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
-from raflora.worker.trainer.training import Diverged, Pruning, WorkOutcome, evaluate, train
-from raflora.worker.trainer_protocol import ModelOrder
+from raflora.worker.trainer.training import Pruning, WorkOutcome, evaluate, train
+from raflora.worker.trainer_protocol import Diverged, ModelOrder
 
 pytestmark = pytest.mark.torch
 

@@ -40,7 +40,7 @@ from raflora.common.errors import (
     WrongRank,
     WrongSize,
 )
-from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
+from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import WireDtype
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.reports.counts import CountsStatus
@@ -273,7 +273,7 @@ class Agent:
 
     async def _join(self, handshake: HandshakeResult, settled: ResolvedConfig, loaded: Loaded) -> JoinTerms:
         config = settled.config
-        spec = _spec_of(loaded)
+        spec = loaded.spec
         await self._check_can_join(handshake, config, spec)
         is_private = handshake.protection is Protection.PRIVATE
         offer = await asyncio.to_thread(offered_reports, config, handshake)
@@ -510,13 +510,6 @@ def _warn_if_missed(task: Task) -> None:
 
 def _message_or_placeholder(message: str) -> str:
     return printable(message) or "see the worker's log for details"
-
-
-def _spec_of(loaded: Loaded) -> AdapterSpec:
-    return AdapterSpec(
-        tuple(ModuleShape(*module) for module in loaded.modules),
-        tuple(TensorShape(*tensor) for tensor in loaded.tensors),
-    )
 
 
 def _profile_of(

@@ -18,7 +18,7 @@ from raflora.common.system.file_stamp import FileStamp
 from raflora.common.tasks import CUSTOM, task_spec
 from raflora.worker.adapter_files.model_record import record_in
 from raflora.worker.agent.context import JoinTerms, WorkerContext
-from raflora.worker.agent.final_adapter import fetch_result, read_result
+from raflora.worker.agent.final_adapter import fetch_result
 from raflora.worker.agent.identifier_check import check_global_adapter, log_untested
 from raflora.worker.agent.messages import FinalAdapter, PollResult
 from raflora.worker.agent.notices import send_retention
@@ -27,7 +27,6 @@ from raflora.worker.agent.personalization.export import (
     GLOBAL_COPY,
     HOME,
     ExportContents,
-    with_remainder,
     write_personalized,
 )
 from raflora.worker.agent.personalization.gain import Gain
@@ -161,17 +160,9 @@ class SiteCopy:
 
     def _write(self, load: Load, given: Evaluate, name: str, polled: PollResult) -> Path:
         terms = self._terms
-        loaded = self._loaded
-        contents = ExportContents(
-            adapter=with_remainder(*read_result(given, terms.spec), scaling=given.scaling),
-            scaling=given.scaling,
-            kept=Kept.TOGETHER,
-            base_model=loaded.base_model or self._context.config.model.path,
-            base_model_digest=loaded.base_model_digest,
-            sentence=f"A copy of {name}, as this site received it.",
-            preprocessing=loaded.preprocessing,
-            prompting=loaded.prompting,
-            title="Global adapter",
+        sentence = f"A copy of {name}, as this site received it."
+        contents = replace(
+            ExportContents.read(given, Kept.TOGETHER, sentence, self._loaded, self._context.config),
             round=result.round if (result := polled.best or polled.result) else None,
             last_round=polled.result.round if polled.result else None,
         )
@@ -180,7 +171,7 @@ class SiteCopy:
         folder = _claim_folder(self._context.config.state_dir, terms.manifest_digest)
         if (earlier := record_in(folder)) and earlier.round == contents.round and past.plans:
             # The settings or the base model's folder may have changed since this adapter was trained.
-            contents = replace(contents, preprocessing=earlier.preprocessing or loaded.preprocessing)
+            contents = replace(contents, preprocessing=earlier.preprocessing or self._loaded.preprocessing)
             contents = replace(contents, prompting=earlier) if earlier.answer_ends else contents
         write_personalized(folder, contents, past)
         return folder

@@ -23,16 +23,13 @@ class Classifier(Protocol):
     @property
     def ignored_labels(self) -> list[str]:
         """The entities that are not replaced."""
-        ...
 
     @property
     def stamp(self) -> str:
         """A text that changes whenever the predictions may."""
-        ...
 
     def predict(self, texts: Sequence[str]) -> list[list[Prediction]]:
         """Return each text's marked tokens."""
-        ...
 
 
 class PredictionCache:

@@ -68,7 +68,6 @@ class TaskModel(Protocol):
 
     def predict(self, rows: Sequence[Row], batch_size: int, tally: Any = None) -> list[Prediction]:
         """Return a prediction for each record, and add those of the labeled records to the task's tally."""
-        ...
 
 
 class Inference:

@@ -32,15 +32,12 @@ class TaskRecords(Protocol):
 
     def inputs(self, row: Row) -> Sequence[str]:
         """Return the keys of [data] that name the record's input columns."""
-        ...
 
     def check(self, row: Row) -> None:
         """Raise DataError if the model cannot be given this record."""
-        ...
 
     def reference(self, row: Row) -> object | None:
         """Return the record's label, entities or answer, or None if it has none. Raises DataError if it is invalid."""
-        ...
 
 
 @dataclass(frozen=True)

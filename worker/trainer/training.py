@@ -23,7 +23,7 @@ from transformers import (
     TrainingArguments,
 )
 
-from raflora.common.errors import InvalidRequest, RafloraError
+from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import shrunk_rank
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.cursor import GAP, RoundBlocks
@@ -52,16 +52,11 @@ from raflora.worker.trainer.replay_step import Conversations, ReplayStep
 from raflora.worker.trainer.tasks.subsets import subset_of
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
+from raflora.worker.trainer_protocol import Diverged
 
 MAX_SEED = 1 << 32  # numpy's limit
 
 Report = Callable[[int, int, float], None]  # (step, total_steps, train_loss); raising an exception aborts the work
-
-
-class Diverged(RafloraError):
-    """The loss or a LoRA factor is no longer finite. A smaller learning rate may help."""
-
-    reason = "diverged"
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from raflora.common.errors import ConfigError
-from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter
+from raflora.common.lora.adapter import Adapter, AdapterSpec, initial_adapter
 from raflora.common.lora.codec import Layout, WireDtype, decode, encode
 from raflora.common.lora.core_matrix import core_spec, initial_cores
 from raflora.common.reports.counts import class_names
@@ -19,7 +19,7 @@ from raflora.worker.agent.personalization.site_model import output_folder
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.agent.transport.downloads import REMAINDERS, SLICES, file_of
 from raflora.worker.config import WorkerConfig
-from raflora.worker.trainer_protocol import Evaluate, Loaded, RemainderFile
+from raflora.worker.trainer_protocol import CheckFacts, Evaluate, Evaluated, Loaded, RemainderFile
 
 _MANY_STEPS = 1e9  # upper bound for a plan whose number of steps cannot be determined
 
@@ -47,10 +47,7 @@ class PersonalizationContext:
     @property
     def spec(self) -> AdapterSpec:
         """The shapes of the trained modules and tensors."""
-        return AdapterSpec(
-            tuple(ModuleShape(*module) for module in self.loaded.modules),
-            tuple(TensorShape(*tensor) for tensor in self.loaded.tensors),
-        )
+        return self.loaded.spec
 
     @property
     def newest(self) -> Evaluate:
@@ -97,6 +94,11 @@ class PersonalizationContext:
     def trains_core(self) -> bool:
         """Whether the federation, and therefore this site, trains core matrices."""
         return self.past.federation.load.order.trains_core
+
+    async def evaluate(self, request: Evaluate | CheckFacts) -> Evaluated:
+        """Have the trainer score an adapter, when it is this site's turn."""
+        async with self.trainer.turn("home"):
+            return await self.trainer.evaluate(request, lambda _: None)
 
     def adapter_in(self, path: Path, lora_rank: int) -> Adapter:
         """Read an adapter that was trained at this site."""

@@ -4,9 +4,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from raflora.worker.agent.personalization.context import PersonalizationContext
-from raflora.worker.agent.personalization.kept_model import KeptModel
 from raflora.worker.agent.personalization.resumable_run import DTYPE
+from raflora.worker.agent.personalization.runner import Runner
 from raflora.worker.agent.personalization.selection import (
     FEW_RECORDS,
     Outcomes,
@@ -15,7 +14,7 @@ from raflora.worker.agent.personalization.selection import (
     with_better_personalization,
 )
 from raflora.worker.agent.personalization.selection import Adapter as Kept
-from raflora.worker.trainer_protocol import LOSS, Evaluate, Evaluated, EvaluationPlan, ProgressMade
+from raflora.worker.trainer_protocol import LOSS, Evaluate, Evaluated, EvaluationPlan
 
 MAX_RECORDS = 2000  # test records to evaluate; more would take time and barely narrow the confidence interval
 _COUNTED = ("accuracy", "exact_match")  # the metrics of a custom script that are fractions of correct records
@@ -32,11 +31,11 @@ _NO_MEASURE = (
 class CandidateEvaluator:
     """An evaluator of the candidate adapters that keeps the latest result for each."""
 
-    def __init__(self, bench: PersonalizationContext, handed: Evaluate, model: KeptModel | None = None) -> None:
-        """A finished `model` takes the place of its candidate, and stays the choice."""
-        self.model = model
-        self._context = bench
-        self._received = handed
+    def __init__(self, runner: Runner) -> None:
+        """A finished model takes the place of its candidate, and stays the choice."""
+        self.model = runner.model
+        self._context = runner.context
+        self._received = runner.received
         self._found: dict[Kept, Evaluated] = {}
         self._class_prior: Evaluated | None = None
 
@@ -109,8 +108,7 @@ class CandidateEvaluator:
         limit = MAX_RECORDS if plan.method == LOSS else min(plan.max_examples or MAX_RECORDS, MAX_RECORDS)
         most_tokens = min(plan.max_new_tokens, context.config.policy.max_new_tokens)
         plan = replace(plan, max_examples=limit, max_new_tokens=most_tokens)
-        async with context.trainer.turn("home"):
-            return await context.trainer.evaluate(replace(self.located(kept, path), plan=plan, by_record=True), _ignore)
+        return await context.evaluate(replace(self.located(kept, path), plan=plan, by_record=True))
 
 
 def custom_script_outcomes(found: Mapping[Kept, Evaluated]) -> Outcomes:
@@ -135,7 +133,3 @@ def _counted(evaluated: Evaluated, name: str) -> Sequence[float]:
     count = evaluated.num_examples
     right = round(evaluated.metrics[name] * count)
     return (1.0,) * right + (0.0,) * (count - right)
-
-
-def _ignore(progress: ProgressMade) -> None:
-    """Discard a progress report."""

@@ -1,12 +1,14 @@
 """Export of the selected adapter as a standard PEFT folder, with a model card and metadata for `raflora export`."""
 
 import shlex
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Self
 
 import numpy as np
 
 from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.core_matrix import as_lora
 from raflora.common.lora.remainder import Remainder
 from raflora.common.lora.target_range import in_target_units
 from raflora.common.reports.preprocessing import Preprocessing
@@ -15,10 +17,14 @@ from raflora.common.version import software_version
 from raflora.worker.adapter_files.model_record import ModelRecord, write_origin
 from raflora.worker.adapter_files.peft_format import public_name, write_peft_folder
 from raflora.worker.adapter_files.prompting import Prompting, prompt_format_of
+from raflora.worker.agent.final_adapter import read_result
 from raflora.worker.agent.messages import printable
+from raflora.worker.agent.personalization.gain import TITLES
 from raflora.worker.agent.personalization.history import TrainingHistory
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import Personalization
+from raflora.worker.config import WorkerConfig
+from raflora.worker.trainer_protocol import Evaluate, Loaded
 
 HOME = "home"  # the output folder, inside the state folder
 GLOBAL_COPY = "adapter"  # beside it: the federation's best adapter
@@ -56,6 +62,19 @@ class ExportContents:
     round: int | None = None  # of the global adapter; None: the one that personalization starts from
     last_round: int | None = None  # of the federation, if the site's history may lack it
     prompting: Prompting | None = None
+
+    @classmethod
+    def read(cls, located: Evaluate, kept: Kept, sentence: str, loaded: Loaded, config: WorkerConfig) -> Self:
+        """Read an adapter from the trainer's files, as plain LoRA with all its directions."""
+        adapter, remainder = read_result(located, loaded.spec)
+        scaling = 1.0 if located.trains_core else located.scaling
+        if located.trains_core:
+            adapter = as_lora(adapter, loaded.spec, scaling=located.scaling)
+        else:
+            adapter = with_remainder(adapter, remainder, scaling=scaling)
+        base = loaded.base_model or config.model.path
+        found = cls(adapter, scaling, kept, base, loaded.base_model_digest, sentence, title=TITLES[kept])
+        return replace(found, preprocessing=loaded.preprocessing, prompting=loaded.prompting)
 
     @property
     def is_class_prior(self) -> bool:

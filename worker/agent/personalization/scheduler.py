@@ -169,7 +169,7 @@ class PersonalizationScheduler:
         if gain.num_records < (fewest := max(MIN_CLEAR_VALUES, policy.min_examples)):
             log.info("the comparison is not sent, because it has too few test records", fewest=fewest)
             return
-        # Without a custom script, only a result stored by an earlier release has no metric.
+        # Without a custom script, only some stored results have no metric.
         metric = gain.metric or (CUSTOM_SCORE if self._is_custom_script else "")
         try:
             await send_gain(self._worker, shares, gain.kept.value, metric)

@@ -92,7 +92,6 @@ class ChatTemplate(Protocol):
 
         Raises DataError if the template rejects the turns.
         """
-        ...
 
 
 @dataclass(frozen=True)

@@ -36,15 +36,12 @@ class TargetReader(Protocol):
 
     def value(self, row: Row) -> Any:
         """Return the record's target as the `labels` of an example. Raises DataError."""
-        ...
 
     def is_given(self, row: Row) -> bool:
         """Return whether a record to predict comes with a target."""
-        ...
 
     def shown(self, row: Row) -> str:
         """Return the record's target as it is understood, for people. Raises DataError."""
-        ...
 
     def look_at(self, rows: Sequence[Row]) -> None:  # noqa: ARG002
         """Learn the conventions of a column from all of its cells, before any is read."""
@@ -52,7 +49,6 @@ class TargetReader(Protocol):
 
     def count(self, rows: Sequence[Row], *, is_training: bool) -> tuple[int, ...]:
         """Return the number of records of each label, if there are labels, and warn about what is unusual."""
-        ...
 
 
 def target_reader(task: str, labels: Sequence[str], config: DataConfig) -> TargetReader:

@@ -12,6 +12,7 @@ from raflora.common.errors import NotFinite
 from raflora.common.lora.codec import encode
 from raflora.common.lora.statistics_file import StatisticsLayout, decode_statistics
 from raflora.common.system.durable import write_durably
+from raflora.worker.agent.personalization.evaluation import CandidateEvaluator
 from raflora.worker.agent.personalization.local_only.baseline import (
     extra_stage,
     own_head_layer,
@@ -19,8 +20,8 @@ from raflora.worker.agent.personalization.local_only.baseline import (
     with_own_head,
 )
 from raflora.worker.agent.personalization.resumable_run import DTYPE, ResumableRun
+from raflora.worker.agent.personalization.runner import Runner
 from raflora.worker.agent.personalization.selection import share
-from raflora.worker.agent.personalization.training import CandidateTraining
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.trainer_protocol import Collect, Evaluate
 
@@ -29,32 +30,31 @@ _PHASE = "training alone, with other settings"
 log = structlog.get_logger()
 
 
-async def best_baseline(training: CandidateTraining, repeated: Path) -> Path:
+async def best_baseline(runner: Runner, evaluator: CandidateEvaluator, repeated: Path) -> Path:
     """Return the best local-only adapter, whose scores the evaluator then holds.
 
     `repeated` is the evaluated adapter that repeated the federation's rounds.
     """
-    context = training.bench
-    evaluator = training.judge
-    received = training.handed
+    context = runner.context
+    received = runner.received
     outcomes = evaluator.outcomes
     best = repeated
     if context.past.is_of_own_code or not outcomes.tell_something or share(outcomes.alone) >= 1.0:
         return best
     try:
-        own = await _own_head(training)
+        own = await _own_head(runner)
         if own is not None and await evaluator.see_other_baseline(own):
             best = own
         # Without a head, the attempts continue `repeated`, which depends on the number of rounds.
-        parent = training.ending if own is None else own.parent
+        parent = runner.folder if own is None else own.parent
         extra = extra_stage(context.past.rounds, context.loaded.num_examples, has_own_head=own is not None)
         for factor, stage in searched_stages(extra).items():
             folder = parent / ("extra" if factor == 1 else f"extra-{factor}")
             run = ResumableRun(folder, context.alone(received.lora_rank, received.scaling), context.trainer)
             if not run.has_begun:
                 await asyncio.to_thread(run.begin, await asyncio.to_thread((own or repeated).read_bytes))
-            training.reporter.begin(_PHASE, [stage.plan.local_steps], run.legs_done)
-            trained = await run.go([stage], training.reporter.at)
+            runner.progress.begin(_PHASE, [stage.plan.local_steps], run.legs_done)
+            trained = await run.go([stage], runner.progress.at)
             is_better = await evaluator.see_other_baseline(trained)
             best = trained if is_better else best
             if share(evaluator.outcomes.alone) >= 1.0 or (factor > 1 and not is_better):
@@ -66,10 +66,10 @@ async def best_baseline(training: CandidateTraining, repeated: Path) -> Path:
     return best
 
 
-async def _own_head(training: CandidateTraining) -> Path | None:
+async def _own_head(runner: Runner) -> Path | None:
     """Return the untrained adapter with a head computed from the training records, or None if there is none."""
-    context = training.bench
-    rank = training.handed.lora_rank
+    context = runner.context
+    rank = runner.received.lora_rank
     order = context.past.federation.load.order
     layer = own_head_layer(context.spec, len(order.labels), order.task)
     if layer is None or not (layer.num_targets or any(context.class_counts)):
@@ -80,7 +80,7 @@ async def _own_head(training: CandidateTraining) -> Path | None:
         return path
     untrained = context.untrained(rank)
     await asyncio.to_thread(write_durably, start, encode(untrained))
-    given = Evaluate(str(start), rank, training.handed.scaling, DTYPE, trains_core=context.trains_core)
+    given = Evaluate(str(start), rank, runner.received.scaling, DTYPE, trains_core=context.trains_core)
     try:
         async with context.trainer.turn("home"):
             await context.trainer.collect(Collect(given, str(sums), min_records=1), lambda _: None)

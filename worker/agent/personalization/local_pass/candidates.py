@@ -22,9 +22,7 @@ from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter
 from raflora.worker.agent.personalization.recipe import Stage
 from raflora.worker.agent.personalization.resumable_run import DTYPE
-from raflora.worker.trainer_protocol import Evaluate, Evaluated, RemainderFile, Train
-
-MAX_SCORED_RECORDS = 200  # of each part; four models answer the test records
+from raflora.worker.trainer_protocol import Evaluate, RemainderFile, Train
 
 
 @dataclass(frozen=True)
@@ -97,12 +95,3 @@ class Candidates:
         with durable_file(path) as file:
             file.writelines(encoded_pieces(adapter))
         return str(path)
-
-
-async def score_part(context: PersonalizationContext, located: Evaluate, part: str) -> Evaluated:
-    """Score a candidate on each validation or test record."""
-    plan = context.past.evaluation
-    allowed = context.config.policy.max_new_tokens
-    plan = replace(plan, max_examples=MAX_SCORED_RECORDS, max_new_tokens=min(plan.max_new_tokens or allowed, allowed))
-    async with context.trainer.turn("home"):
-        return await context.trainer.evaluate(replace(located, plan=plan, part=part), lambda _: None)

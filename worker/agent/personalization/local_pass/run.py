@@ -7,21 +7,16 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 from math import inf
-from pathlib import Path
 
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter
 from raflora.common.reports.knowledge import Knowledge
 from raflora.worker.agent.final_adapter import read_result
 from raflora.worker.agent.personalization.answer_page import write_compared_answers
-from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.data_digest import has_changed_after
-from raflora.worker.agent.personalization.export import HOME, ExportContents, with_remainder, write_personalized
 from raflora.worker.agent.personalization.gain import BASE, TITLES, Gain
-from raflora.worker.agent.personalization.initialization import strongest_first
-from raflora.worker.agent.personalization.kept_model import KeptModel
 from raflora.worker.agent.personalization.local_pass import report
-from raflora.worker.agent.personalization.local_pass.candidates import Candidates, score_part
+from raflora.worker.agent.personalization.local_pass.candidates import Candidates
 from raflora.worker.agent.personalization.local_pass.plan import (
     FRACTIONS,
     Choice,
@@ -36,8 +31,8 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     untrained,
 )
 from raflora.worker.agent.personalization.local_pass.ranks import next_lower, truncated, with_slice_of
-from raflora.worker.agent.personalization.progress import ProgressReporter
 from raflora.worker.agent.personalization.recipe import Stage
+from raflora.worker.agent.personalization.runner import Runner
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import too_few_to_compare
 from raflora.worker.agent.profiling.measurement import FILE_NAME as PROBE_FILE
@@ -51,20 +46,17 @@ _NO_SPEED = "This site has trained no round, so its speed is unknown, and max_pe
 
 
 class LocalPass:
-    """One personalization of one global adapter."""
+    """The training plan of a language model."""
 
-    def __init__(
-        self, context: PersonalizationContext, received: Evaluate, folder: Path, model: KeptModel | None = None
-    ) -> None:
-        """A finished `model` is only compared with the other candidates, and nothing is exported."""
-        self._model = model
-        self._context = context
-        self._received = received
-        self._folder = folder
+    def __init__(self, runner: Runner) -> None:
+        self._runner = runner
+        self._model = runner.model
+        self._context = context = runner.context
+        self._received = received = runner.received
+        self._progress = runner.progress
         self._global_rank = received.remainder.global_rank if received.remainder else received.lora_rank
-        begun = Candidates(context, folder, received.scaling).begun_rank(Kept.HOME, own=received.lora_rank)
+        begun = Candidates(context, runner.folder, received.scaling).begun_rank(Kept.HOME, own=received.lora_rank)
         self._rank = begun or max(received.lora_rank, min(self._global_rank, _highest_rank(context.config)))
-        self._progress = ProgressReporter(context.config.state_dir, context.seconds_per_step)
         self._compares = context.loaded.num_test_examples > too_few_to_compare(has_local_pass=True)
         self._located: dict[str, Evaluate] = {Kept.TOGETHER: received}
         self._evidence: dict[float, Evidence] = {}
@@ -75,14 +67,13 @@ class LocalPass:
         try:
             return await self._run()
         finally:
-            self._progress.end()
             await asyncio.to_thread(self._candidates.delete_stored)
 
     @property
     def _candidates(self) -> Candidates:
         received = self._received
         raised_rank = self._rank if self._rank > received.lora_rank else 0
-        return Candidates(self._context, self._folder, received.scaling, raised_rank)
+        return Candidates(self._context, self._runner.folder, received.scaling, raised_rank)
 
     async def _run(self) -> Gain:
         planned, alone = self._stages()
@@ -97,9 +88,9 @@ class LocalPass:
         choice = await (self._personalize(own) if own else self._keep_global_adapter())
         if own and self._rank < self._global_rank:
             self._notes.append(report.LOWER_RANK.format(self._rank, self._global_rank))
-        if self._context.output.name == HOME:
+        if self._runner.has_no_model:
             ready = report.ready_sentence(choice)
-            await asyncio.to_thread(self._export, choice.kept, ready)
+            await self._runner.export(self._located[choice.kept], Gain(ready, choice.kept))
             self._progress.answer(ready)
         choice = await self._add_baselines(alone, choice)
         if self._model:
@@ -108,15 +99,16 @@ class LocalPass:
         if self._compares:
             for name, located in self._located.items():
                 self._progress.answer(f"Scoring model {len(scores) + 1} of {len(self._located)} on the test records.")
-                scores[name] = await score_part(self._context, located, TEST)
+                scores[name] = await self._runner.score_part(located, TEST)
             tested = {name: Evidence(each.losses, each.outcomes) for name, each in scores.items()}
             choice = reconsidered(choice, len(self._evidence[0.0].losses), tested)
         choice = Choice(self._model.kept) if self._model else choice
         gain = report.gain_of(choice, scores, self._context.loaded.num_test_examples, self._notes)
-        gain = report.with_knowledge(gain, await self._knowledge_of(choice.kept))
+        facts = await self._context.evaluate(CheckFacts(self._located[choice.kept], "Your model"))
+        gain = report.with_knowledge(gain, Knowledge.of(facts.sums))
         if self._model:
             return gain
-        await asyncio.to_thread(self._export, choice.kept, gain.sentence)
+        await self._runner.export(self._located[choice.kept], gain)
         shown = {title: self._located[name] for name, title in TITLES.items() if name in self._located.keys() - {BASE}}
         await write_compared_answers(self._context.config, self._context.trainer, self._context.loaded, shown)
         return replace(gain, max_seconds=self._context.config.max_personalization_seconds)
@@ -149,7 +141,7 @@ class LocalPass:
         has_new_records = not past.plans or has_changed_after(self._context.work, past.last_round)
         if has_new_records or self._candidates.is_trained(Kept.HOME, stage):
             return stage
-        found = await score_part(self._context, self._received, TRAINED)
+        found = await self._runner.score_part(self._received, TRAINED)
         missed = missed_share(Knowledge.of(found.sums), found.metrics)
         if (needed := for_what_is_left(stage, missed)) is None:
             self._notes = [
@@ -167,7 +159,7 @@ class LocalPass:
             start, update = await self._train_highest_rank(stage)
             for fraction in FRACTIONS:
                 located = await self._store(Kept.HOME, start, update, fraction) if fraction else self._received
-                facts = Knowledge.of((await score_part(self._context, located, FACTS)).sums)
+                facts = Knowledge.of((await self._runner.score_part(located, FACTS)).sums)
                 self._evidence[fraction] = replace(await self._on_validation(located), knowledge=facts)
         except TaskFailed as error:
             self._drop_diverged(Kept.HOME, error)
@@ -244,32 +236,8 @@ class LocalPass:
     async def _on_validation(self, located: Evaluate) -> Evidence:
         if not self._context.loaded.num_test_examples:
             return Evidence()
-        found = await score_part(self._context, located, VALIDATION if self._compares else UNDIVIDED)
+        found = await self._runner.score_part(located, VALIDATION if self._compares else UNDIVIDED)
         return Evidence(found.losses, found.right_answers)
-
-    async def _knowledge_of(self, kept: Kept) -> Knowledge:
-        trainer = self._context.trainer
-        async with trainer.turn("home"):
-            found = await trainer.evaluate(CheckFacts(self._located[kept], "Your model"), lambda _: None)
-        return Knowledge.of(found.sums)
-
-    def _export(self, kept: Kept, sentence: str) -> None:
-        context = self._context
-        scaling = self._received.scaling
-        adapter = with_remainder(*read_result(self._located[kept], context.spec), scaling=scaling)
-        contents = ExportContents(
-            adapter=adapter if kept is Kept.TOGETHER else strongest_first(adapter),
-            scaling=scaling,
-            kept=kept,
-            base_model=context.loaded.base_model or context.config.model.path,
-            base_model_digest=context.loaded.base_model_digest,
-            sentence=sentence,
-            preprocessing=context.loaded.preprocessing,
-            prompting=context.loaded.prompting,
-            has_baseline=False,
-            title=TITLES[kept],
-        )
-        write_personalized(context.output, contents, context.past)
 
 
 def _highest_rank(config: WorkerConfig) -> int:

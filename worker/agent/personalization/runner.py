@@ -1,0 +1,73 @@
+"""What every personalization does, whichever plan trains its candidates: progress, scoring and the export."""
+
+import asyncio
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from raflora.common.lora.codec import encode
+from raflora.common.lora.target_range import in_standard_units
+from raflora.common.system.durable import write_durably
+from raflora.worker.adapter_files.peft_format import read_peft_folder
+from raflora.worker.agent.personalization.context import PersonalizationContext
+from raflora.worker.agent.personalization.export import HOME, ExportContents, write_personalized
+from raflora.worker.agent.personalization.gain import Gain
+from raflora.worker.agent.personalization.initialization import strongest_first
+from raflora.worker.agent.personalization.progress import ProgressReporter
+from raflora.worker.agent.personalization.resumable_run import DTYPE
+from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.personalization.selection import Personalization
+from raflora.worker.trainer_protocol import Evaluate, Evaluated, ModelOrder
+
+MAX_SCORED_RECORDS = 200  # of each part; four models answer the test records
+
+
+@dataclass(frozen=True)
+class KeptModel:
+    """The candidate that the site has kept, and its exported weights."""
+
+    kept: Kept
+    personalization: Personalization
+    located: Evaluate
+
+
+@dataclass(frozen=True)
+class Runner:
+    """One personalization of one global adapter."""
+
+    context: PersonalizationContext
+    received: Evaluate  # the global adapter
+    folder: Path  # for this run's files
+    progress: ProgressReporter
+    model: KeptModel | None = None  # a finished one is only compared with the other candidates
+
+    @property
+    def has_no_model(self) -> bool:
+        """Whether the site has nothing to use yet, so that it should get the best candidate so far."""
+        return self.context.output.name == HOME
+
+    async def score_part(self, located: Evaluate, part: str) -> Evaluated:
+        """Score a language model on each record of a part of the site's data."""
+        plan = self.context.past.evaluation
+        most = self.context.config.policy.max_new_tokens
+        plan = replace(plan, max_examples=MAX_SCORED_RECORDS, max_new_tokens=min(plan.max_new_tokens or most, most))
+        return await self.context.evaluate(replace(located, plan=plan, part=part))
+
+    async def export(self, located: Evaluate, gain: Gain, *, has_baseline: bool = False) -> None:
+        """Write the kept candidate to the output folder, unless the site's model is finished."""
+        if self.model is None:
+            await asyncio.to_thread(self._export, located, gain, has_baseline)
+
+    def _export(self, located: Evaluate, gain: Gain, has_baseline: bool) -> None:
+        context = self.context
+        contents = ExportContents.read(located, gain.kept, gain.sentence, context.loaded, context.config)
+        if context.past.has_local_pass and gain.kept is not Kept.TOGETHER:
+            contents = replace(contents, adapter=strongest_first(contents.adapter))
+        contents = replace(contents, personalization=gain.personalization, has_baseline=has_baseline)
+        write_personalized(context.output, contents, context.past)
+
+
+def stored_for_trainer(folder: Path, order: ModelOrder, file: Path) -> Evaluate:
+    """Write a PEFT folder's adapter as the trainer reads it, and return its location. Raises AdapterMismatch."""
+    adapter, scaling = read_peft_folder(folder)
+    write_durably(file, encode(in_standard_units(adapter, order.task, order.labels)))
+    return Evaluate(str(file), adapter.rank, scaling, DTYPE)
