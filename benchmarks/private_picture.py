@@ -13,8 +13,16 @@ from pathlib import Path
 import numpy as np
 from matplotlib.ticker import PercentFormatter
 
-from raflora.cli.planning.budget_costs import BATCH, RANK, STEPS, BudgetCost, costs_in, rows_in
-from raflora.cli.planning.dp_forecast import expected_gain, noise_multipliers
+from raflora.cli.planning.dp_forecast import (
+    BATCH,
+    RANK,
+    STEPS,
+    BudgetCost,
+    costs_in,
+    expected_gain,
+    noise_multipliers,
+    rows_in,
+)
 from raflora.simulation.report.plotting import INK, PAPER, new_figure, styles_for
 from raflora.worker.config import PrivacyPolicy
 

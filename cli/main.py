@@ -86,8 +86,8 @@ app.command("raflora.cli.studies.compare:compare", group=_PLAN)
 app.command("raflora.cli.setup.digits:digits", group=_PLAN)
 app.command("raflora.cli.manual:docs", group=_HELP)
 app.command("raflora.cli.setup.config:app", name="config", group=_HELP)
-app.command("raflora.cli.setup.template:template", group=_HELP)
-app.command("raflora.cli.version:show_version", name="version", group=_HELP)
+app.command("raflora.cli.manual:template", group=_HELP)
+app.command(lambda: print(software_version()), name="version", help="Print the version.", group=_HELP)
 for _flag in ("--help", "--version"):
     app[_flag].group = _HELP
 

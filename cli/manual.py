@@ -1,4 +1,4 @@
-"""`raflora docs`: shows and searches the manual, which is installed with the package."""
+"""`raflora docs` and `raflora template`: the manual and the deployment files that are installed with the package."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -10,7 +10,7 @@ from raflora.cli.support.output import stderr_console, stdout_console
 from raflora.common.errors import ConfigError
 
 PARTS = {"tutorials": "Tutorials", "how-to": "How-to guides", "reference": "Reference", "explanation": "Explanation"}
-# A page or section, and the other names that lead to it: the field's terms, and page names that earlier releases print.
+# A page or section, and the other names that lead to it: the field's terms, and names in stored texts.
 _TOPICS = {
     "access-control": "access authentication mtls mutual-tls site tls",
     "access-control#action-log": "audit-log syslog",
@@ -97,6 +97,8 @@ _TOPICS = {
 }
 ALIASES = {alias: target for target, aliases in _TOPICS.items() for alias in aliases.split()}
 _PAGE_FOLDERS = (Path(__file__).with_name("pages"), Path(__file__).resolve().parent.parent / "docs")
+_GROUPS = ("edge", "hospital", "kubernetes")
+_FOLDERS = (Path(__file__).parent / "examples", Path(__file__).resolve().parents[1] / "examples")  # wheel, clone
 
 
 def docs(page: str = "", /, *words: str) -> None:
@@ -132,6 +134,24 @@ def docs(page: str = "", /, *words: str) -> None:
 def pages_folder() -> Path:
     """Return the manual's folder: inside the installed package, or `docs/` of a checkout."""
     return next(folder for folder in _PAGE_FOLDERS if folder.is_dir())
+
+
+def template(name: str = "", /) -> None:
+    """Print a systemd unit, Kubernetes manifest or proxy configuration.
+
+    Without a name, list the templates.
+
+    Args:
+        name: The template, such as edge/raflora-worker.service.
+    """
+    folder = next(folder for folder in _FOLDERS if folder.is_dir())
+    names = [f"{group}/{path.name}" for group in _GROUPS for path in sorted((folder / group).glob("*.*"))]
+    if not name:
+        print(*names, sep="\n")
+    elif name in names:
+        print((folder / name).read_text(encoding="utf-8"), end="")
+    else:
+        raise ConfigError(f"raflora template {name}: there is no such template; `raflora template` lists them")
 
 
 def _list(sections: Sequence[tuple[str, str]], pages: Mapping[str, str], indent: str = "") -> None:

@@ -15,9 +15,8 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from raflora.cli.results.llama_cpp.base_file import add_sizes
+from raflora.cli.results.llama_cpp.base_file import add_sizes, add_vocabulary
 from raflora.cli.results.llama_cpp.layouts import Layout, layout_of
-from raflora.cli.results.llama_cpp.vocabulary import add_vocabulary
 from raflora.worker.adapter_files.layer_names import loaded_name, text_only_name
 
 

@@ -16,7 +16,7 @@ from raflora.coordinator.federation.state import Profile
 from raflora.coordinator.federation.transitions.deadlines import time_limit_of
 from raflora.coordinator.federation.workload import continued_round
 from raflora.coordinator.manifest import Manifest
-from raflora.simulation.engine.timing import Speed, timing_of
+from raflora.simulation.engine.traffic import Speed, timing_of
 
 SITES = {ADA: (20_000, 1.0), BOB: (5_000, 30.0), CEM: (2_000, 30.0)}  # records, and records per second
 

@@ -9,7 +9,6 @@ from cyclopts import Parameter
 
 from raflora.cli.admin.authority import operator_folder
 from raflora.cli.support.connection import Connection
-from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.support.output import Format, print_json
 from raflora.cli.watching.clients import list_clients
@@ -47,10 +46,6 @@ async def remove(
         print_json(removed)
         return
     site = plain(removed.site)
-    if retrain and removed.clients and not removed.retraining:
-        raise Failed(
-            f"site {site} was removed, but the coordinator does not know --retrain; upgrade it and repeat this"
-        )
     if not retrain and not removed.had_identity and withdrawn.issuperset(one.client_id for one in removed.clients):
         print(f"site {site} was already removed; there is nothing more to delete")
         return

@@ -14,12 +14,12 @@ from rich.text import Text
 
 from raflora.cli.diagnosis.checks import Check, Verdict, as_json, failed, ok, warning, worst
 from raflora.cli.diagnosis.coordinator import check_coordinator
-from raflora.cli.diagnosis.gpu_sharing import check_gpu_sharing
 from raflora.cli.diagnosis.hub import check_hub
 from raflora.cli.diagnosis.machine import (
     check_data,
     check_device,
     check_disk,
+    check_gpu_sharing,
     check_group,
     check_model,
     check_private,

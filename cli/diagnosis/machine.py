@@ -1,4 +1,4 @@
-"""Offline checks of this machine: versions, disk, model, data, GPU and the permissions of secret files.
+"""Offline checks of this machine: versions, disk, model, data, the GPU and its queue, and the secret files' modes.
 
 Nothing is changed. The disk check writes a temporary file to test durability, and removes it again.
 """
@@ -15,13 +15,17 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
+from time import monotonic
 
 from raflora.cli.diagnosis.checks import Check, failed, ok, warning
+from raflora.cli.support.formatting import counted, human_seconds, plain
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import is_disk_full
 from raflora.common.system.environment import current_environment
 from raflora.common.text.formatting import human_bytes
 from raflora.common.version import software_version
+from raflora.worker.agent.gpu_sharing.devices import Device, devices_of
+from raflora.worker.agent.gpu_sharing.queue import Claim
 from raflora.worker.config import HUB_IDS, DataConfig, ModelConfig, WorkerConfig, not_found_hint
 from raflora.worker.data.columns.alignment import aligned
 from raflora.worker.data.loading import columns_of, sources_of
@@ -425,3 +429,34 @@ def check_private(
         if mode & _OTHERS:
             wanted = "700" if path.is_dir() else "600"
             yield complain(name, f"other users can access {what}: {path} has mode {mode:o}", f"chmod {wanted} {path}")
+
+
+async def check_gpu_sharing(config: WorkerConfig) -> list[Check]:
+    """Return one check per time-shared device, or none if time-sharing does not apply."""
+    return [_check(device) for device in await devices_of(config)]
+
+
+def _check(device: Device) -> Check:
+    folder = device.queue.folder
+    existing = next(path for path in (folder, *folder.parents) if path.exists())
+    if not os.access(existing, os.W_OK | os.X_OK):
+        found = f"{device.name}: {existing} is not writable by this user, so GPU time-sharing is disabled"
+        return warning("turns", found, "set turns.folder to a folder shared by all workers on this device")
+    return ok("turns", _describe_usage(device, monotonic()))
+
+
+def _describe_usage(device: Device, now: float) -> str:
+    holder = device.queue.holder()
+    waiting = device.queue.waiting()
+    if holder is None:
+        return f"{device.name}: not in use"
+    usage = f"{device.name}: in use by {_worker(holder)} for {human_seconds(now - holder.since)}"
+    if not waiting:
+        return f"{usage}; no workers waiting"
+    waits = (f"{_worker(claim)} for {human_seconds(now - claim.since)}" for claim in waiting)
+    return f"{usage}; {counted(len(waiting), 'worker')} waiting: {', '.join(waits)}"
+
+
+def _worker(claim: Claim) -> str:
+    federation = f"federation {plain(claim.federation)}, " if claim.federation else ""
+    return f"the worker in {plain(claim.worker)} ({federation}process {claim.pid})"

@@ -1,26 +1,31 @@
-"""The question whether a site joins, after it has seen what will leave it."""
+"""The question whether a site joins, and the record of all that it has agreed to send. That holds no record's text."""
 
 import shlex
 import signal
 import sys
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
-from raflora.cli.joining.consent_record import record_consent
-from raflora.cli.joining.lines import Line, for_output, print_section
+from raflora.cli.joining.lines import Line, for_output, print_section, section
 from raflora.cli.joining.preview import (
     privacy_lines,
     upload_lines,
 )
 from raflora.cli.joining.worker_settings import Settings
 from raflora.common.errors import ConfigError
+from raflora.common.system.durable import write_durably
 from raflora.common.text import disclosure
+from raflora.common.text.timestamps import format_timestamp
+from raflora.worker.agent.guard.agreed_protection import CONSENT_FILE
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.config import WorkerConfig
 
 _GAIN = "policy.may_send_gain"
 _SHORT_GAIN = "your gain (scores alone and together), readable even with secure aggregation"
+_WIDTH = 100
 
 
 @dataclass(frozen=True)
@@ -52,6 +57,20 @@ def ask_consent(config: WorkerConfig, handshake: HandshakeResult, summary: Summa
     optional = [disclosure.GAIN] if gain.get(_GAIN) is True else []
     record_consent(config.state_dir, summary.header, {**terms, "optional": optional})
     return gain
+
+
+def record_consent(state_dir: Path, header: Iterable[str], sections: Mapping[str, Sequence[str]]) -> None:
+    """Add a consent to the record, after all earlier ones."""
+    body = (text for heading, lines in sections.items() for text in section(heading, lines, _WIDTH))
+    entry = "\n".join([*section("agreed", [format_timestamp(time.time())], _WIDTH), *header, *body])
+    text = "\n".join(filter(None, (read_consent(state_dir), f"{entry}\n")))
+    write_durably(state_dir / CONSENT_FILE, text.encode(errors="replace"))
+
+
+def read_consent(state_dir: Path) -> str:
+    """Return the record, which is empty if the site has not joined with `--join`."""
+    file = state_dir / CONSENT_FILE
+    return file.read_text(encoding="utf-8", errors="replace") if file.exists() else ""
 
 
 def _confirm(show_all: Callable[[], None], *, yes: bool) -> None:

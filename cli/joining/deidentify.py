@@ -13,8 +13,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from raflora.cli.joining.lines import print_section
 from raflora.cli.support.formatting import plain
-from raflora.cli.support.libraries import load_libraries
-from raflora.cli.support.output import Format, stderr_console
+from raflora.cli.support.output import Format, load_libraries, stderr_console
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs

@@ -32,7 +32,7 @@ from raflora.cli.planning.probe import probe
 from raflora.cli.planning.probe_federation import handshake_from_coordinator
 from raflora.cli.results.loading import is_namespaced_hub_id
 from raflora.cli.support.formatting import plain
-from raflora.cli.support.own_files import check_replaceable
+from raflora.cli.support.output import check_replaceable
 from raflora.cli.support.roles import settings_of
 from raflora.cli.support.site_settings import flattened
 from raflora.common.auth.join_token import TOKEN_PREFIX, JoinToken, parse_join_token

@@ -1,4 +1,4 @@
-"""An estimate of a model's adapted layers and size without torch, from the names and shapes of its tensors.
+"""An estimate of a model's layers and size from the names and shapes of its tensors, and of its images' tokens.
 
 No weights are read. tests/integration/test_plan_without_torch.py compares the results with those of transformers.
 """
@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
+from importlib.util import find_spec
 from math import prod
 from typing import Any
 
@@ -24,7 +25,7 @@ from raflora.cli.setup.model_files import (
 from raflora.cli.setup.model_heads import POOLER, TEXTS, families_in, needs_pooler
 from raflora.cli.setup.model_layers import ALL_LINEAR
 from raflora.cli.support.formatting import named
-from raflora.common.errors import ConfigError
+from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.target_range import output_names
 from raflora.common.tasks import first_with_model_of, task_spec
@@ -36,6 +37,7 @@ from raflora.worker.adapter_files.layer_names import (
     loaded_name,
     outside_towers,
 )
+from raflora.worker.config import ModelConfig
 
 # config.json determines the matrices of these families, which helps with a gated or quantized checkpoint.
 _LIKE_LLAMA = families_in("gemma gemma2 gemma3_text llama mistral qwen2 qwen3 smollm3")
@@ -58,6 +60,7 @@ _BUFFER = re.compile(r"position_ids|inv_freq|\.attn\.(masked_)?bias$")
 _OUTPUT = re.compile(r"(^|\.)(lm_head|proj_out|cls|vocab_\w+|classifier|pre_classifier|score)\.")
 _COPY_OF_SHARED = re.compile(r"coder\.embed_tokens\.")
 _LOADED_AS = {"query": "q_proj", "key": "k_proj", "value": "v_proj"}  # transformers renames these in image models
+_SIDE = 1024  # of the image that is counted, in pixels
 
 
 def estimate_shapes(config: CoordinatorConfig, model: str) -> tuple[AdapterSpec, BaseFacts]:
@@ -118,6 +121,25 @@ def exact_shapes(config: CoordinatorConfig, model: str) -> tuple[AdapterSpec, Ba
     vectors += 2 * config_number(settings, "head_dim") if family in ("gemma3_text", "qwen3") else 0
     vectors += queries + 2 * (grouped or queries) if family == "qwen2" else 0
     return spec, replace(base, parameters=base.parameters + base.layers * vectors + width, is_estimated=False)
+
+
+def image_tokens_note(model: str, image_size: int | None, max_length: int, *, offline: bool) -> str:
+    """Return a note with the tokens of one image, from the model's processor. No weights are read or downloaded."""
+    unknown = f"The {max_length:,} tokens of an example include its images, whose tokens were not counted"
+    if find_spec("torch") is None or find_spec("transformers") is None:
+        return f"{unknown}: that needs raflora[worker]."
+    from raflora.worker.trainer.model.base_model import resolve_folder  # noqa: PLC0415 - torch is slow and optional
+    from raflora.worker.trainer.tasks.vision.processor import VisionProcessor  # noqa: PLC0415
+
+    try:
+        folder = resolve_folder(ModelConfig(path=model, offline=offline), with_weights=False)
+        count = len(VisionProcessor(folder, image_size).tokens_of((_SIDE, _SIDE)))
+    except RafloraError as error:
+        return f"{unknown}: {error}"
+    found = f"An image of {_SIDE} x {_SIDE} pixels takes {count:,} of an example's {max_length:,} tokens"
+    if count >= max_length:
+        return f"{found}, so it does not fit: raise data.max_length, or set data.image_size."
+    return f"{found}. The memory estimate omits the vision tower's activations, which `raflora probe` measures."
 
 
 def _is_linear(name: str, *, has_tower: bool) -> bool:

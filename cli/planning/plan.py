@@ -14,15 +14,13 @@ from cyclopts.types import PositiveFloat, PositiveInt
 from cyclopts.validators import Number
 
 from raflora.cli.manual import pages_folder
-from raflora.cli.planning.budget_costs import TABLE, utility_curve_for
 from raflora.cli.planning.census import Census, ResolvedSites, sites_of
-from raflora.cli.planning.checkpoint_shapes import estimate_shapes, exact_shapes
+from raflora.cli.planning.checkpoint_shapes import estimate_shapes, exact_shapes, image_tokens_note
 from raflora.cli.planning.cost import Links, PlanInputs, plan_federation
-from raflora.cli.planning.dp_forecast import forecast_private
+from raflora.cli.planning.dp_forecast import TABLE, forecast_private, utility_curve_for
 from raflora.cli.planning.dp_screen import private_json, private_screen, private_sentence
 from raflora.cli.planning.footprint import DTYPE_BYTES, BaseFacts, StepSetting
 from raflora.cli.planning.gpu_choice import Gpu, choose_for_gpu
-from raflora.cli.planning.image_tokens import image_tokens_note
 from raflora.cli.planning.round_time import Cores
 from raflora.cli.planning.rounds import with_planned_rounds, with_sized_training
 from raflora.cli.planning.sums_forecast import forecast_sums
@@ -34,8 +32,7 @@ from raflora.cli.setup.init_model import ModelOptions, prompt_for_model
 from raflora.cli.setup.model_files import MetadataUnavailable, local_copy, read_metadata
 from raflora.cli.support.base_location import noted_base
 from raflora.cli.support.errors import Failed
-from raflora.cli.support.libraries import load_libraries
-from raflora.cli.support.output import Format, print_screen
+from raflora.cli.support.output import Format, load_libraries, print_screen
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError, RafloraError, WrongRank
 from raflora.common.lora.adapter import AdapterSpec, check_rank

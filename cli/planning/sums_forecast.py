@@ -1,13 +1,14 @@
 """An estimate of a private federation's score, from the same signal that decides its head's share of the budget."""
 
+import json
 from dataclasses import asdict, dataclass
-from math import sqrt
+from math import log, sqrt
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 from raflora.cli.manual import pages_folder
 from raflora.cli.planning.cost import PlanInputs, weights_of
-from raflora.cli.planning.language_costs import TABLE, MeasuredAnswers, nearest_measurement
 from raflora.common.lora.head_statistics import output_layer_for
 from raflora.common.privacy.noise import Budget, whole_variance
 from raflora.common.tasks import CAUSAL_LM
@@ -16,6 +17,30 @@ from raflora.worker.agent.privacy.budget import sum_delta
 from raflora.worker.config import PrivacyPolicy
 
 Range = tuple[float, float]
+TABLE = "results/private-language.jsonl"  # relative to the manual's folder
+
+
+@dataclass(frozen=True)
+class MeasuredAnswers:
+    """The shares of wholly right answers after training on so many records, each of another person."""
+
+    model: str
+    records: int
+    epsilon: float
+    own_noise: float
+    shared_noise: float
+    without_budget: float
+    records_without_budget: int
+
+    @property
+    def sentence(self) -> str:
+        """The measurement in words."""
+        size = "" if self.records_without_budget == self.records else f" from {self.records_without_budget:,} records"
+        return (
+            f"With epsilon {self.epsilon:g} and {self.records:,} customer requests at six sites, {self.model} gets "
+            f"about {100 * self.own_noise:.0f} % of its answers wholly right, or {100 * self.shared_noise:.0f} % with "
+            f"shared noise. Without a budget, it gets {100 * self.without_budget:.0f} %{size}."
+        )
 
 
 @dataclass(frozen=True)
@@ -79,3 +104,22 @@ def forecast_sums(inputs: PlanInputs, budget: PrivacyPolicy) -> SumsForecast | N
         _, high = expected_gain(layer, model.task, round(sqrt(sum(persons) * sum(records))), variance)
         ranges.append((low, high))
     return SumsForecast(budget.epsilon, sum(persons), own_noise=ranges[0], shared_noise=ranges[1])
+
+
+def nearest_measurement(table: Path, persons: int, epsilon: float) -> MeasuredAnswers:
+    """Return the measurement with the most similar signal, which grows with the persons and with epsilon."""
+    rows = [json.loads(line) for line in table.read_text(encoding="utf-8").splitlines()]
+    by_arm = {(row["records"], row["arm"].split()[0]): row for row in rows}
+    private = [row for (_, arm), row in by_arm.items() if arm == "own-noise"]
+    own = min(private, key=lambda row: abs(log(row["records"] * row["epsilon"] / (persons * epsilon))))
+    records = own["records"]
+    plain = min((row for row in rows if row["arm"] == "default"), key=lambda row: abs(row["records"] - records))
+    return MeasuredAnswers(
+        model=own["model"],
+        records=records,
+        epsilon=own["epsilon"],
+        own_noise=own["right"],
+        shared_noise=by_arm[records, "shared-noise"]["right"],
+        without_budget=plain["right"],
+        records_without_budget=plain["records"],
+    )

@@ -1,11 +1,8 @@
 """`raflora data`: show the sites' data before training."""
 
-import grpc.aio
-
 from raflora.cli.reports.screens import data_screen
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.output import Format, print_json, print_screen
-from raflora.common.errors import ProtocolTooOld
 from raflora.common.transport.connection import reach
 from raflora.v1 import status_pb2, status_pb2_grpc
 
@@ -19,12 +16,7 @@ async def data(*, format: Format = "table", connection: Connection = Connection(
     async with reach(connection) as channel:
         request = status_pb2.GetDataReportRequest()
         stub = status_pb2_grpc.StatusServiceStub(channel)
-        try:
-            report = (await stub.GetDataReport(request, timeout=connection.timeout_seconds)).report
-        except grpc.aio.AioRpcError as error:
-            if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
-                raise
-            raise ProtocolTooOld(f"coordinator {connection.address} has no data report; upgrade it") from None
+        report = (await stub.GetDataReport(request, timeout=connection.timeout_seconds)).report
     if format == "json":
         print_json(report)
     elif not report.sites:

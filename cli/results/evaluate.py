@@ -18,8 +18,7 @@ from raflora.cli.results.origin import Origin, read_origin
 from raflora.cli.support.base_location import named_base
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import NOTHING, plain
-from raflora.cli.support.output import Format, finite, print_screen
-from raflora.cli.support.own_files import check_replaceable
+from raflora.cli.support.output import Format, check_replaceable, finite, print_screen
 from raflora.cli.support.site_model import adapter_in
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably

@@ -11,7 +11,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.joining.consent_record import read_consent
+from raflora.cli.joining.consent import read_consent
 from raflora.cli.support.formatting import counted, plain, plain_lines
 from raflora.cli.support.output import Format, open_table, print_screen
 from raflora.cli.support.roles import existing_folder, site_settings_of

@@ -8,7 +8,7 @@ from typing import Any
 
 from raflora.cli.setup.model_files import has_only_pickled_weights, read_settings
 from raflora.cli.support.formatting import named
-from raflora.cli.support.libraries import load_libraries
+from raflora.cli.support.output import load_libraries
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.reports.preprocessing import MAX_CHAT_TEMPLATE_CHARACTERS
 from raflora.common.text.languages import LANGUAGE_CODE

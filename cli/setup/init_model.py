@@ -11,7 +11,6 @@ import tomlkit
 from cyclopts import Parameter
 
 from raflora.cli.setup.conventions import check_weight_files, translation_languages
-from raflora.cli.setup.model_families import ENCODERS, ONLY_WITH_IMAGES, model_refusal
 from raflora.cli.setup.model_files import (
     MetadataUnavailable,
     ModelMetadata,
@@ -20,12 +19,15 @@ from raflora.cli.setup.model_files import (
     read_tensor_names,
 )
 from raflora.cli.setup.model_heads import (
+    ENCODERS,
     ENTITIES,
     IMAGES,
+    ONLY_WITH_IMAGES,
     POOLER,
     TEXTS,
     has_pooler,
     head_of_family,
+    model_refusal,
     needs_pooler,
     takes_lora,
 )
@@ -39,8 +41,7 @@ from raflora.cli.setup.model_layers import (
     layers_by_width,
 )
 from raflora.cli.support.formatting import named, percent, plain
-from raflora.cli.support.libraries import load_libraries
-from raflora.cli.support.output import stderr_console
+from raflora.cli.support.output import load_libraries, stderr_console
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.tasks import IMAGE_TEXT, SEQ2SEQ, TASKS, Input, Target, task_spec
 from raflora.coordinator.tasks import labels_error

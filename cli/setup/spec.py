@@ -9,7 +9,7 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from raflora.cli.support.errors import Failed
-from raflora.cli.support.own_files import check_replaceable
+from raflora.cli.support.output import check_replaceable
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.worker.config import ModelConfig

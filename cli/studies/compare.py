@@ -36,8 +36,7 @@ from raflora.cli.studies.simulate import (
     select_variant,
 )
 from raflora.cli.support.errors import ExitCode
-from raflora.cli.support.output import stderr_console, stdout_console
-from raflora.cli.support.own_files import check_replaceable
+from raflora.cli.support.output import check_replaceable, stderr_console, stdout_console
 from raflora.common.errors import ConfigError
 from raflora.common.version import software_version
 from raflora.simulation.schedule import TUNING

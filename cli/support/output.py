@@ -1,7 +1,9 @@
-"""Command output: either screens and borderless tables for people, or JSON for scripts, never both."""
+"""Command output: screens and borderless tables for people, JSON for scripts, and files."""
 
 import json
 import math
+import sys
+from pathlib import Path
 from types import TracebackType
 from typing import Any, Literal, Self
 
@@ -12,11 +14,14 @@ from rich.live import Live
 from rich.progress import Progress
 from rich.table import Table
 
+from raflora.common.errors import ConfigError
+
 Format = Literal["table", "json"]
 
 _WIDTH_WITHOUT_TERMINAL = 120  # pipes and logs have no width; this one keeps tables readable
 _SCORES = ("accuracy", "eval_loss", "train_loss")
 GAP = 2  # spaces between table columns
+_READ_BYTES = 4096
 
 
 def stdout_console() -> Console:
@@ -100,3 +105,22 @@ def finite(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [finite(inner) for inner in value]
     return value
+
+
+def check_replaceable(path: Path | None, mark: str) -> None:
+    """Raise ConfigError if a file has content, and lacks near its start the `mark` that this command's output has."""
+    if path is None or not path.is_file():
+        return
+    with path.open("rb") as file:
+        start = file.read(_READ_BYTES)
+    if start and mark.encode() not in start:
+        raise ConfigError(f"{path}: exists, and this command did not write it; delete it or choose another name")
+
+
+def load_libraries(purpose: str) -> None:
+    """Say why the command is about to pause, and silence the libraries. Call this before importing them."""
+    if "torch" not in sys.modules:
+        print(f"Loading torch and transformers to {purpose} ...", file=sys.stderr, flush=True)
+    from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415 - torch is slow and optional
+
+    silence_libraries()

@@ -1,7 +1,5 @@
 """Information derived from a status: advice for its warnings, its changes, and the sites that report no gain."""
 
-from raflora.v1 import status_pb2
-
 _UNTRAINED_RANKS = (
     "Bring back a site of that rank, or run `raflora evict` for sites that will not return. Until then, the adapter "
     "keeps what it has learned in those ranks."
@@ -33,15 +31,3 @@ def advice_for(warning: str) -> str:
     if any(words in warning for words in _ADVICE_MARKERS):
         return ""
     return next((advice for beginning, advice in _ADVICE if warning.startswith(beginning)), "")
-
-
-def count_unreported_gains(status: status_pb2.FederationStatus) -> int:
-    """Count the training sites that report no gain, because it is unmeasurable, private or not yet known."""
-    evaluators = sum(evaluation.central for evaluation in status.last_round.evaluations)
-    return max(0, status.clients_known - evaluators - status.gains.sites)
-
-
-def describe_change(change: status_pb2.TrainingChange) -> str:
-    """Describe a change of settings or a rollback, with the round after which it was made."""
-    kind = "Rollback" if change.HasField("to_round") else "Change"
-    return f"{kind} after round {change.after_round}: {change.sentence}"

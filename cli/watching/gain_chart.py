@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
 from raflora.cli.reports.metrics_text import gains_words, mean_scope
-from raflora.cli.watching.advice import count_unreported_gains
+from raflora.cli.watching.summary import count_unreported_gains
 from raflora.v1 import status_pb2 as pb
 
 if TYPE_CHECKING:

@@ -1,9 +1,15 @@
 """`raflora rounds`: list the finished rounds."""
 
+from collections import defaultdict
+from collections.abc import Sequence
+
+from rich.table import Table
+from rich.text import Text
+
 from raflora.cli.support.connection import Connection
-from raflora.cli.support.output import Format, print_json, print_screen
+from raflora.cli.support.formatting import NOTHING, plain
+from raflora.cli.support.output import Format, open_table, print_json, print_screen
 from raflora.cli.watching.evaluation_screen import evaluations_table
-from raflora.cli.watching.phases_screen import phases_table
 from raflora.cli.watching.screens import rounds_table
 from raflora.cli.watching.training_screen import initial_line
 from raflora.common.errors import RafloraError
@@ -11,6 +17,15 @@ from raflora.common.transport.connection import reach
 from raflora.v1 import status_pb2, status_pb2_grpc
 
 PAGE_SIZE = 100  # the coordinator's maximum page size
+_TITLES = {
+    "download": "download at the slowest site",
+    "training": "training at the slowest site",
+    "upload": "upload at the slowest site",
+    "other": "coding and waiting at the sites",
+    "checks": "checking the updates",
+    "merge": "merging",
+    "store": "storing the patch",
+}
 
 
 async def rounds(*, format: Format = "table", connection: Connection = Connection()) -> None:
@@ -54,3 +69,22 @@ async def list_rounds(connection: Connection) -> status_pb2.ListRoundsResponse:
             listing.MergeFrom(page)
             listing.more = page.more
     return listing
+
+
+def phases_table(summaries: Sequence[status_pb2.RoundSummary]) -> Table | None:
+    """Render each phase's seconds in the last round and in all measured rounds. None if no round has any."""
+    measured = [summary for summary in summaries if summary.phases]
+    if not measured:
+        return None
+    last = {phase.name: f"{phase.seconds:.1f}" for phase in measured[-1].phases}
+    totals = defaultdict[str, float](float)
+    for summary in measured:
+        for phase in summary.phases:
+            totals[phase.name] += phase.seconds
+    table = open_table(
+        "seconds spent on", f">round {measured[-1].round}", f">since round {measured[0].round}", ">share"
+    )
+    for name, seconds in totals.items():
+        share = seconds / (sum(totals.values()) or 1.0)
+        table.add_row(Text(_TITLES.get(name) or plain(name)), last.get(name, NOTHING), f"{seconds:.1f}", f"{share:.0%}")
+    return table

@@ -46,3 +46,15 @@ def shows_verdict(status: pb.FederationStatus) -> bool:
     if status.summary.score.has_too_few:
         return status.verdict.trend == "unstable"
     return status.verdict.trend not in ("", "unknown")
+
+
+def count_unreported_gains(status: pb.FederationStatus) -> int:
+    """Count the training sites that report no gain, because it is unmeasurable, private or not yet known."""
+    evaluators = sum(evaluation.central for evaluation in status.last_round.evaluations)
+    return max(0, status.clients_known - evaluators - status.gains.sites)
+
+
+def describe_change(change: pb.TrainingChange) -> str:
+    """Describe a change of settings or a rollback, with the round after which it was made."""
+    kind = "Rollback" if change.HasField("to_round") else "Change"
+    return f"{kind} after round {change.after_round}: {change.sentence}"

@@ -5,9 +5,8 @@ from collections.abc import Iterator
 from rich.text import Text
 
 from raflora.cli.support.formatting import NOTHING, counted, plain
-from raflora.cli.watching.advice import describe_change
 from raflora.cli.watching.evaluation_screen import eval_loss, headline
-from raflora.cli.watching.summary import shows_verdict
+from raflora.cli.watching.summary import describe_change, shows_verdict
 from raflora.v1 import status_pb2
 
 _CHANGES_SHOWN = 3

@@ -4,16 +4,17 @@ All functions are pure. The data of a thousand rounds must stay small, so with m
 highest scores are kept.
 """
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from raflora.cli.web.numbers import json_number
 from raflora.common.telemetry.metric_names import CHANCE, HIGH, LOSS, LOW, SCORES
 from raflora.v1 import status_pb2 as pb
 
 MAX_LINES = 8  # sites or ranks per chart
 
 Scores = tuple[str, float | None, float | None]  # label, score (such as accuracy), loss
+_DIGITS = 5
 
 
 def curve_point(summary: pb.RoundSummary) -> dict[str, Any]:
@@ -62,6 +63,11 @@ def round_seconds(summary: pb.RoundSummary) -> float:
 def scores_in(metrics: Mapping[str, float]) -> tuple[str, float | None, float | None]:
     """Return the name of an evaluation's score (empty if it has none), the score and the loss."""
     return next((name for name in SCORES if name in metrics), ""), _share(metrics), _number(metrics, LOSS)
+
+
+def json_number(value: float) -> float | None:
+    """Round to five significant digits. Return None for NaN or infinity, such as a diverged loss."""
+    return float(f"{value:.{_DIGITS}g}") if math.isfinite(value) else None
 
 
 def _by_rank(levels: Sequence[pb.RankLevelSummary]) -> list[Scores]:

@@ -5,9 +5,11 @@ It reconnects indefinitely.
 """
 
 import asyncio
+import secrets
 import sys
-from collections.abc import AsyncIterator
-from dataclasses import dataclass
+import time
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,7 +17,7 @@ import grpc
 import grpc.aio
 
 from raflora.cli.support.formatting import counted
-from raflora.cli.web.state import DashboardState
+from raflora.cli.web.history import History
 from raflora.common.errors import RafloraError, Unavailable
 from raflora.common.transport.channel import Tls, client_channel
 from raflora.common.transport.leader_discovery import serving_address
@@ -47,6 +49,44 @@ class CoordinatorEndpoint:
     def of(cls, address: str, files: list[str | None] | None) -> "CoordinatorEndpoint":
         """Create an endpoint from plain values. `files` lists the paths of a Tls in field order."""
         return cls(address, Tls(*(Path(file) if file else None for file in files)) if files is not None else None)
+
+
+@dataclass
+class DashboardState:
+    """The dashboard's shared state."""
+
+    status: pb.FederationStatus | None = None  # None until the coordinator is first reached
+    heard_at: float = field(default_factory=time.monotonic)  # when the last status arrived
+    trouble: str = "The coordinator has not responded yet."  # why no updates arrive; empty while connected
+    clients: Sequence[pb.ClientSummary] = ()
+    history: History = field(default_factory=History)
+    past: str = field(default_factory=lambda: secrets.token_hex(4))  # changes when the history is reset
+    version: int = 0  # incremented on every change
+    data: pb.DataReport | None = None
+
+    def hear(self, status: pb.FederationStatus) -> None:
+        """Store the latest status and clear the connection error."""
+        self.status = status
+        self.heard_at = time.monotonic()
+        self.trouble = ""
+        self.version += 1
+
+    def lose(self, why: str) -> None:
+        """Record why the connection was lost. The last status is kept."""
+        self.trouble = why
+        self.version += 1
+
+    def list_clients(self, clients: Sequence[pb.ClientSummary], data: pb.DataReport | None = None) -> None:
+        """Replace the list of clients and their data report."""
+        self.clients = clients
+        self.data = data
+        self.version += 1
+
+    def begin_anew(self) -> None:
+        """Reset the history because it no longer matches the coordinator's."""
+        self.history = History()
+        self.past = secrets.token_hex(4)
+        self.version += 1
 
 
 class Follower:

@@ -10,8 +10,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
-from raflora.cli.web.curves import curve_point, round_seconds, scores_in
-from raflora.cli.web.numbers import json_number
+from raflora.cli.web.curves import curve_point, json_number, round_seconds, scores_in
 from raflora.v1 import status_pb2 as pb
 
 RECENT = 10  # the number of rounds used to estimate the time left

@@ -11,11 +11,17 @@ from typing import Any
 
 from raflora.cli.reports.metrics_text import baseline_verdict, gains_words, mean_scope, text_of
 from raflora.cli.support.formatting import named
-from raflora.cli.watching.advice import advice_for, count_unreported_gains, describe_change
+from raflora.cli.watching.advice import advice_for
 from raflora.cli.watching.gain_chart import gain_chart
-from raflora.cli.watching.summary import answers_in, shown_forecast, shown_reports, shows_verdict
-from raflora.cli.web.curves import curve_point
-from raflora.cli.web.numbers import json_number
+from raflora.cli.watching.summary import (
+    answers_in,
+    count_unreported_gains,
+    describe_change,
+    shown_forecast,
+    shown_reports,
+    shows_verdict,
+)
+from raflora.cli.web.curves import curve_point, json_number
 from raflora.common.reports.retention import GLOBAL_ADAPTER, Retention
 from raflora.v1 import status_pb2 as pb
 

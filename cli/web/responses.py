@@ -24,10 +24,10 @@ from starlette.routing import Route
 from raflora.cli.reports.data_text import data_text_of
 from raflora.cli.web.access_check import AccessCheck, BrowserRequest, Verdict, host_of
 from raflora.cli.web.adapters import ExportCache, ExportFailed
+from raflora.cli.web.curves import json_number
+from raflora.cli.web.follower import DashboardState
 from raflora.cli.web.history import Total
-from raflora.cli.web.numbers import json_number
 from raflora.cli.web.overview import build_overview
-from raflora.cli.web.state import DashboardState
 from raflora.v1 import status_pb2 as pb
 
 _FILES = Path(__file__).with_name("page")

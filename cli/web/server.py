@@ -21,9 +21,8 @@ import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from raflora.cli.web.adapters import ExportCache
-from raflora.cli.web.follower import CoordinatorEndpoint, Follower
+from raflora.cli.web.follower import CoordinatorEndpoint, DashboardState, Follower
 from raflora.cli.web.responses import Dashboard
-from raflora.cli.web.state import DashboardState
 from raflora.common.system.file_stamp import file_stamp_of
 
 MAX_BROWSERS = 200  # concurrent connections; further ones get the status 503

@@ -1,4 +1,4 @@
-"""Language codes, which models and data sets spell differently: de, deu, de_DE and deu_Latn are all German."""
+"""Writing systems, and the codes of languages: de, deu, de_DE and deu_Latn are all German."""
 
 import re
 from collections.abc import Iterable
@@ -14,6 +14,10 @@ _TWO_LETTERS = dict(
     som:so spa:es srp:sr swe:sv swh:sw tam:ta tel:te tgl:tl tha:th tur:tr ukr:uk urd:ur vie:vi xho:xh yor:yo zho:zh
     zsm:ms zul:zu""".split()  # noqa: SIM905
 )
+
+# Thai, Lao, Burmese, Khmer, Japanese and Chinese have no spaces, so each character is a word.
+UNSPACED_RANGES = r"\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u9fff"
+UNSPACED = re.compile(f"[{UNSPACED_RANGES}]")
 
 
 def spelling_among(code: str, names: Iterable[str]) -> str:

@@ -224,7 +224,7 @@ def _caveats(state: State, score: MainScore) -> Iterator[str]:
             yield "Before training, most answers ran on past their length limit, and scored 0."
         yield from _beside_word_overlap(state) if score.rules.metric == ROUGE_L else ()
         if score.chance is None:
-            yield "Workers of an earlier release gave this score, which has no baseline."
+            yield "This score was stored without a baseline."
     elif trivial := trivial_answers(state):
         yield f"{_headline(trivial)}, on too few records to judge. {_chance(trivial)}"
     elif answer_scores(state):

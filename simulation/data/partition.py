@@ -1,12 +1,13 @@
 """IID and non-IID partitions of a dataset among clients. Pure and seeded: equal arguments give equal partitions."""
 
+import hashlib
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from raflora.common.errors import InvalidRequest
-from raflora.simulation.seeds import seeded_generator
 
 Indices = NDArray[np.int64]
 
@@ -115,6 +116,12 @@ def skewed_sample(labels: Sequence[int], name: str, *, count: int, alpha: float,
     weights = (mixture + 1e-6)[positions] / np.bincount(positions)[positions]
     chosen = generator.choice(kinds.size, size=min(count, kinds.size), replace=False, p=weights / weights.sum())
     return np.sort(chosen.astype(np.int64))
+
+
+def seeded_generator(name: str, seed: int) -> Any:
+    """Return the generator of a named stream. Drawing from one stream never affects another."""
+    stream = hashlib.sha256(f"{seed}/{name}".encode()).digest()
+    return np.random.Generator(np.random.PCG64(int.from_bytes(stream[:16], "big")))
 
 
 def _clients_per_group(members: Mapping[str, Indices], num_clients: int) -> dict[str, int]:

@@ -16,10 +16,10 @@ from raflora.simulation.data.partition import (
     dirichlet_partition,
     iid_partition,
     natural_partition,
+    seeded_generator,
     shard_partition,
 )
 from raflora.simulation.experiment import ClientsSection
-from raflora.simulation.seeds import seeded_generator
 
 
 @dataclass(frozen=True, eq=False)

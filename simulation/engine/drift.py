@@ -1,9 +1,10 @@
-"""Drift correction (common/lora/drift.py) for simulated clients, whose drifts are part of a run's checkpoint."""
+"""What simulated clients keep between two rounds, as part of a run's checkpoint: their drifts and their momentum."""
 
 from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import TypeAlias
 
+import numpy as np
 from safetensors.numpy import load, save
 
 from raflora.common.lora.adapter import Adapter, Array, Factors
@@ -14,6 +15,7 @@ from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.engine.transfers import RoundTransfers
 
 Drifts: TypeAlias = Mapping[str, Drift]  # by client id
+Momenta: TypeAlias = Mapping[str, bytes]  # by client id
 
 
 def next_drifts(
@@ -52,3 +54,13 @@ def drifts_of(content: bytes) -> Drifts:
         client, _, name = key.partition("/")
         drifts.setdefault(client, {})[name] = matrix
     return drifts
+
+
+def momenta_content(momenta: Momenta) -> bytes:
+    """Serialize the clients' files as one."""
+    return save({client: np.frombuffer(file, np.uint8) for client, file in momenta.items()})
+
+
+def momenta_of(content: bytes) -> Momenta:
+    """Deserialize the output of `momenta_content`."""
+    return {client: file.tobytes() for client, file in load(content).items()}

@@ -26,10 +26,8 @@ from raflora.coordinator.manifest import Manifest, transfers_changes
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import BaseChange, LocalWork, SketchWork, StatisticsWork
 from raflora.simulation.data.population import SimulatedClient
-from raflora.simulation.engine.drift import Drifts
-from raflora.simulation.engine.momenta import Momenta
-from raflora.simulation.engine.timing import RoundTiming, Speed
-from raflora.simulation.engine.traffic import BaseDownloads, download_bytes
+from raflora.simulation.engine.drift import Drifts, Momenta
+from raflora.simulation.engine.traffic import BaseDownloads, RoundTiming, Speed, download_bytes
 from raflora.simulation.engine.transfers import RoundTransfers, TransferFiles
 from raflora.simulation.experiment import PrivacySection
 from raflora.worker.trainer_protocol import Diverged

@@ -60,8 +60,9 @@ from raflora.simulation.clients.local_work import (
     SumTask,
     SumWork,
 )
+from raflora.simulation.data.partition import seeded_generator
 from raflora.simulation.engine.base_change import accumulated, base_content, change_bytes, report_on_model
-from raflora.simulation.engine.drift import Drifts, drifts_content, next_drifts
+from raflora.simulation.engine.drift import Drifts, drifts_content, momenta_content, next_drifts
 from raflora.simulation.engine.driver import (
     DIVERGENCES,
     Candidate,
@@ -74,14 +75,10 @@ from raflora.simulation.engine.driver import (
     failure_reason,
 )
 from raflora.simulation.engine.exchanges import evaluate_published, exchange_sketches, exchange_statistics
-from raflora.simulation.engine.momenta import momenta_content
-from raflora.simulation.engine.noised_sum import claim_of, noised_sum, share_of_whole
-from raflora.simulation.engine.secure_sum import Trained, secure_sum
-from raflora.simulation.engine.timing import timing_of
-from raflora.simulation.engine.traffic import upload_bytes
+from raflora.simulation.engine.secure_sum import Trained, claim_of, noised_sum, secure_sum, share_of_whole
+from raflora.simulation.engine.traffic import timing_of, upload_bytes
 from raflora.simulation.engine.transfers import RoundTransfers
 from raflora.simulation.experiment import PrivacySection
-from raflora.simulation.seeds import seeded_generator
 from raflora.worker.agent.privacy.accounting import noise_for
 from raflora.worker.trainer_protocol import Privacy
 

@@ -19,8 +19,7 @@ from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, ParallelWork
 from raflora.simulation.data.population import SimulatedClient, pooled_client
 from raflora.simulation.engine.driver import Setup
-from raflora.simulation.engine.evaluation import evaluation_rows, evaluation_sets
-from raflora.simulation.engine.rows import DIVERGED
+from raflora.simulation.engine.rows import DIVERGED, evaluation_rows, evaluation_sets
 from raflora.simulation.results import ALONE, POOLED, AccuracyRow, Results, RunRow
 from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
 from raflora.worker.agent.personalization.recipe import single_run

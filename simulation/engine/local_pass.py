@@ -20,9 +20,9 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     for_what_is_left,
     interpolated,
     missed_share,
+    truncated,
     untrained,
 )
-from raflora.worker.agent.personalization.local_pass.ranks import truncated
 from raflora.worker.agent.personalization.recipe import Stage
 from raflora.worker.agent.personalization.runner import MAX_SCORED_RECORDS
 from raflora.worker.agent.personalization.selection import Adapter as Kept

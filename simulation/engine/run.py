@@ -33,11 +33,10 @@ from raflora.simulation.clients.local_work import LocalWork
 from raflora.simulation.data.contents import InputDigests
 from raflora.simulation.data.population import SimulatedClient, make_population, pooled_client
 from raflora.simulation.engine.driver import Candidate, Checkpoint, CheckpointUpdate, Evaluations, RoundCallbacks, Setup
-from raflora.simulation.engine.evaluation import evaluation_rows, evaluation_sets
 from raflora.simulation.engine.federation import initialize_federation, publish_next
 from raflora.simulation.engine.local_baseline import run_local_baseline
 from raflora.simulation.engine.personalization import FinishedFederation, gains_of
-from raflora.simulation.engine.rows import results_of
+from raflora.simulation.engine.rows import evaluation_rows, evaluation_sets, results_of
 from raflora.simulation.engine.run_store import RunStore, finished_results
 from raflora.simulation.experiment import PRESET_SECTIONS, ModelSection
 from raflora.simulation.presets import preset_round_lengths, preset_settings

@@ -30,9 +30,8 @@ from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.lock import StateLock, lock_state_folder
 from raflora.simulation.clients.local_work import BaseChange
 from raflora.simulation.engine.base_change import base_content, base_of
-from raflora.simulation.engine.drift import drifts_content, drifts_of
+from raflora.simulation.engine.drift import drifts_content, drifts_of, momenta_content, momenta_of
 from raflora.simulation.engine.driver import Checkpoint, CheckpointUpdate
-from raflora.simulation.engine.momenta import momenta_content, momenta_of
 from raflora.simulation.engine.traffic import BaseDownloads
 from raflora.simulation.engine.transfers import TransferFiles
 from raflora.simulation.results import FILE_NAMES, Results, read_results, write_results

@@ -1,12 +1,17 @@
-"""Secure aggregation for simulated clients: the workers' own words, added up without the masks, which would cancel."""
+"""Secure and noised sums of simulated clients: the workers' own words, without the masks, which would cancel."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
+from math import sqrt
 
 import numpy as np
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec
+from raflora.common.lora.head_statistics import Numbers
 from raflora.common.modes import TrainedParts
+from raflora.common.privacy.noise import noise_part, total_variance, with_noise
+from raflora.common.privacy.queries import HEAD_QUERIES, Query
 from raflora.common.recipe.adapter_steps import unclipped_change
 from raflora.common.recipe.step_size import muon_reach
 from raflora.common.recipe.update_weight import update_weight
@@ -20,10 +25,16 @@ from raflora.common.secure_aggregation.training_roster import (
 )
 from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.aggregation.secure_aggregation import MaskedSum, dequantized
-from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.federation.claims import PrivacyClaim
+from raflora.coordinator.federation.state import State
+from raflora.coordinator.global_adapter.noised_sums import Unmasked, shares_of_head
+from raflora.coordinator.manifest import Manifest, num_rounds_of
 from raflora.simulation.clients.local_work import LocalTask
 from raflora.simulation.data.population import SimulatedClient
+from raflora.simulation.experiment import PrivacySection
+from raflora.worker.agent.privacy.budget import sum_delta, sum_noise
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining, QuantizedUpdate, has_trained_cores
+from raflora.worker.config import PrivacyPolicy
 
 Trained = tuple[LocalTask, Adapter]  # with the update as the client stores it
 
@@ -49,6 +60,42 @@ def secure_sketch_sum(manifest: Manifest, sketches: Sequence[tuple[SimulatedClie
     roster = sketch_roster(Attempt("", 0, 1), members, rank, manifest.aggregation.min_organisations)
     kept = {c.client_id: KeptTraining.of_sketch(sketch, manifest.sketch_layout(c.rank)) for c, sketch in sketches}
     return _summed(roster, kept, AdapterSpec(manifest.spec.modules), rank)
+
+
+def claim_of(section: PrivacySection | None, num_examples: int) -> PrivacyClaim | None:
+    """Return a client's budget, or None if it has none."""
+    if section is None or not section.epsilon:
+        return None
+    delta = sum_delta(PrivacyPolicy(epsilon=min(100.0, section.epsilon), delta=section.delta), num_examples)
+    return PrivacyClaim(section.epsilon, delta, section.shared_noise)
+
+
+def share_of_whole(manifest: Manifest, state: State, query: Query) -> float:
+    """Return the share of the whole budget that a worker spends on a sum if no attempt fails."""
+    left = 1.0
+    if manifest.closed_form_layer is not None:
+        shares = shares_of_head(manifest, state.enrolled_to_train)
+        for each, share in zip(HEAD_QUERIES, shares, strict=True):
+            if each is query:
+                return left * share
+            left *= 1 - share
+    return left / num_rounds_of(manifest)
+
+
+def noised_sum(values: Mapping[str, Numbers], state: State, share: float, seed: str) -> Unmasked:
+    """Return what a coordinator would unmask. `share` is that of the whole budget. Each client is an organization."""
+    members = []
+    for name in values:
+        profile = state.clients[name].profile
+        member = Member(name, name, 1, profile.num_examples, 1.0, b"", b"")
+        if claim := profile.privacy:
+            noise = _whole_noise(claim.epsilon, claim.delta) / sqrt(share)
+            member = replace(member, noise=noise, shares_noise=claim.shares_noise)
+        members.append(member)
+    noised = (
+        with_noise(values[m.client_id], noise_part(members, m), f"{seed}/{m.client_id}".encode()) for m in members
+    )
+    return Unmasked(sum(noised, start=np.zeros(())), total_variance(members), tuple(members))
 
 
 def _summed(roster: Roster, kept: Mapping[str, KeptTraining], spec: AdapterSpec, global_rank: int) -> MaskedSum:
@@ -92,3 +139,8 @@ def _kept(manifest: Manifest, task: LocalTask, update: Adapter) -> KeptTraining:
         muon_reach=muon_reach(task.plan, steps),
         unclipped_change=unclipped_change(task.plan, steps, len(manifest.spec.modules)),
     )
+
+
+@lru_cache(maxsize=4096)
+def _whole_noise(epsilon: float, delta: float) -> float:
+    return sum_noise(epsilon, delta, (), 1.0)

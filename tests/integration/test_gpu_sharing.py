@@ -12,7 +12,7 @@ import narrow_trainer
 import pytest
 from worker_site import Site, evaluate, scripted_site, train
 
-from raflora.cli.diagnosis.gpu_sharing import check_gpu_sharing
+from raflora.cli.diagnosis.machine import check_gpu_sharing
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.agent.gpu_sharing.devices import devices_of
 from raflora.worker.agent.gpu_sharing.queue import Claim, Ticket

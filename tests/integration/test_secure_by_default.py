@@ -14,7 +14,7 @@ from stopped_sites import name_of
 from structlog.testing import capture_logs
 from task_cases import CASES
 
-from raflora.cli.joining.consent_record import read_consent
+from raflora.cli.joining.consent import read_consent
 from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
 from raflora.cli.support.roles import settings_of

@@ -5,8 +5,7 @@ import asyncio
 import pytest
 from canned_coordinator import Canned, serving, training
 
-from raflora.cli.web.follower import CoordinatorEndpoint, Follower
-from raflora.cli.web.state import DashboardState
+from raflora.cli.web.follower import CoordinatorEndpoint, DashboardState, Follower
 
 
 class EndedWhileItHears(DashboardState):

@@ -7,8 +7,9 @@ import pytest
 from rich.console import Console
 from rounds import ADA, BOB, after, joins, started, transition
 
+from raflora.cli.reports.metrics_text import gains_words
 from raflora.cli.watching.gain_chart import MAX_BARS, gain_chart
-from raflora.cli.watching.gains import gain_of, gains_line
+from raflora.cli.watching.gains import gain_of
 from raflora.cli.watching.screens import clients_table, status_screen
 from raflora.cli.web.overview import build_overview
 from raflora.common.errors import InvalidRequest, UnknownClient
@@ -81,7 +82,7 @@ def test_only_gains_in_the_same_metric_are_averaged() -> None:
     balanced = replace(GAIN, alone=0.5, metric_name="balanced_accuracy")
     found = gains_of([GAIN, balanced, balanced])
     assert found is not None
-    line = str(gains_line(pb.GainsSummary(**asdict(found))))
+    line = "".join(gains_words(pb.GainsSummary(**asdict(found)), 0))
     assert (
         "+40.0 points of balanced_accuracy at 2 sites with personalization, +34.0 without; 3 of 3 sites better" in line
     )
@@ -92,7 +93,6 @@ def test_only_gains_in_the_same_metric_are_averaged() -> None:
 def test_screens_and_metrics_show_the_gains() -> None:
     status = pb.FederationStatus(gains=pb.GainsSummary(sites=3, better=1, worse=1, mean=0.0167))
     line = "Gain over local-only training: +1.7 points; 1 of 3 sites better, 1 worse, 1 inconclusive"
-    assert str(gains_line(status.gains)) == line
     assert line in shown(status_screen(status))
     status.clients_known = 9
     status.last_round.evaluations.add(client_id="eve", central=True)

@@ -15,8 +15,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from transformers.models.auto import modeling_auto
 
 from raflora.cli.setup.init_model import ModelOptions, model_sections
-from raflora.cli.setup.model_families import ENCODER_DECODERS, ENCODERS, UNSUPPORTED_DECODERS
-from raflora.cli.setup.model_heads import head_of_family
+from raflora.cli.setup.model_heads import ENCODER_DECODERS, ENCODERS, UNSUPPORTED_DECODERS, head_of_family
 from raflora.cli.setup.model_layers import GATED_FAMILIES, PLAIN_FAMILIES
 from raflora.common.errors import ConfigError
 from raflora.coordinator.config import AdapterConfig

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raflora.cli.joining.consent_record import read_consent, record_consent
+from raflora.cli.joining.consent import read_consent, record_consent
 from raflora.cli.joining.lines import Line, section, shortened
 from raflora.cli.joining.preview import privacy_lines, upload_lines
 from raflora.common.lora.training_plan import TrainingPlan

@@ -10,9 +10,8 @@ from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.reports.knowledge import Knowledge
-from raflora.worker.agent.personalization.export import with_remainder
 from raflora.worker.agent.personalization.gain import table_lines
-from raflora.worker.agent.personalization.initialization import strongest_first
+from raflora.worker.agent.personalization.initialization import strongest_first, with_frozen_directions
 from raflora.worker.agent.personalization.local_pass.plan import (
     FRACTIONS,
     Choice,
@@ -21,10 +20,12 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     choose,
     for_what_is_left,
     interpolated,
+    next_lower,
     plan_for,
     reconsidered,
+    truncated,
+    with_slice_of,
 )
-from raflora.worker.agent.personalization.local_pass.ranks import next_lower, truncated, with_slice_of
 from raflora.worker.agent.personalization.local_pass.report import gain_of
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import mean_difference
@@ -66,7 +67,7 @@ def test_the_export_computes_the_trained_slice_the_remainder_and_the_core():
         Adapter({"q": Factors(inputs[:2], outputs[:, :2])}, {}), {"q": Factors(inputs[2:], outputs[:, 2:])}
     )
     own = interpolated(start, Adapter({"q": trained}, {name_of_core("q"): core}), 1.0)
-    found = strongest_first(with_remainder(own.adapter, own.remainder, scaling=2.0)).modules["q"]
+    found = strongest_first(with_frozen_directions(own.adapter, own.remainder, scaling=2.0)).modules["q"]
 
     mixed = outputs / np.linalg.norm(outputs, axis=0) @ core @ (inputs / np.linalg.norm(inputs, axis=1)[:, None])
     expected = 2 * trained.lora_B @ trained.lora_A + outputs[:, 2:] @ inputs[2:] + mixed
@@ -86,7 +87,7 @@ def held_of_rank_six():
 
 
 def function_of(held):
-    factors = with_remainder(held.adapter, held.remainder, scaling=2.0).modules["q"]
+    factors = with_frozen_directions(held.adapter, held.remainder, scaling=2.0).modules["q"]
     return 2 * factors.lora_B @ factors.lora_A
 
 

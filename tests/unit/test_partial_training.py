@@ -9,7 +9,7 @@ from transformers import TrainerControl, TrainerState
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.partial_training import TimeLimit, partial_weight
-from raflora.simulation.engine.timing import Speed, timing_of
+from raflora.simulation.engine.traffic import Speed, timing_of
 from raflora.worker.agent.progress_log import ProgressLog
 from raflora.worker.agent.transport.link_speed import LinkSpeed
 from raflora.worker.trainer.time_limit import StopInTime

@@ -11,9 +11,15 @@ from plans import LLAMA, SMALL, STEP, config_of, site, told_plan
 from benchmarks.private_picture import measured
 from raflora.cli.main import main
 from raflora.cli.manual import pages_folder
-from raflora.cli.planning.budget_costs import TABLE, utility_curve_for
 from raflora.cli.planning.cost import PlanInputs
-from raflora.cli.planning.dp_forecast import LORA, PrivateForecast, forecast_private, noise_multipliers
+from raflora.cli.planning.dp_forecast import (
+    LORA,
+    TABLE,
+    PrivateForecast,
+    forecast_private,
+    noise_multipliers,
+    utility_curve_for,
+)
 from raflora.worker.agent.privacy.accounting import noise_for
 from raflora.worker.config import PrivacyPolicy
 

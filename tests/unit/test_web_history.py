@@ -4,8 +4,8 @@ import json
 
 from web_page import clients, finished_round
 
+from raflora.cli.web.curves import json_number
 from raflora.cli.web.history import History
-from raflora.cli.web.numbers import json_number
 
 SITES = clients(3)
 

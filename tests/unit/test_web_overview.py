@@ -8,8 +8,7 @@ from canned_coordinator import finished, training
 
 from raflora.cli.watching.advice import advice_for
 from raflora.cli.web import overview
-from raflora.cli.web.curves import MAX_LINES, curve_point
-from raflora.cli.web.numbers import json_number
+from raflora.cli.web.curves import MAX_LINES, curve_point, json_number
 from raflora.cli.web.overview import MAX_SHOWN, build_overview
 from raflora.v1 import status_pb2 as pb
 

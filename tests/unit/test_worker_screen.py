@@ -12,8 +12,7 @@ from rich.console import Console
 from raflora.cli.run.terminal.log_file import FILE_NAME, LogFile
 from raflora.cli.run.terminal.progress import ProgressLine, after_event, after_report
 from raflora.cli.run.terminal.screen import WorkerScreen
-from raflora.worker.agent.personalization.gain import Gain
-from raflora.worker.agent.personalization.result_table import result_table
+from raflora.worker.agent.personalization.gain import Gain, result_table
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.trainer_protocol import ProgressMade
 

@@ -81,7 +81,7 @@ from raflora.worker.agent.messages import (
     printable,
 )
 from raflora.worker.agent.momentum_store import delete_momentum_files
-from raflora.worker.agent.personalization.result_table import result_table
+from raflora.worker.agent.personalization.gain import result_table
 from raflora.worker.agent.personalization.scheduler import PersonalizationScheduler
 from raflora.worker.agent.privacy.counts import NoisedCounts, has_noised_counts, noised_counts
 from raflora.worker.agent.privacy.disclosure import claim_of, reported_examples, reported_speed

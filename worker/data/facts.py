@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass, replace
 from itertools import combinations
 
-from raflora.common.text.scripts import UNSPACED_RANGES
+from raflora.common.text.languages import UNSPACED_RANGES
 
 _LETTER = rf"[^\W{UNSPACED_RANGES}]"
 WORD = re.compile(rf"{_LETTER}+(?:[.,:/@'\u2019-]{_LETTER}+)*|\w")

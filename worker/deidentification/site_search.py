@@ -12,19 +12,26 @@ from pathlib import Path
 
 from raflora.worker.config import DataConfig
 from raflora.worker.data.progress import with_progress
+from raflora.worker.data.records.side_columns import side_columns
+from raflora.worker.deidentification.columns import LABEL_KEYS, Columns
 from raflora.worker.deidentification.detection import Search
+from raflora.worker.deidentification.field_names import kind_of_field
+from raflora.worker.deidentification.findings import Kind
 from raflora.worker.deidentification.labels import Prediction
+from raflora.worker.deidentification.person_columns import person_columns
 from raflora.worker.deidentification.prediction_cache import Classifier, PredictionCache
 from raflora.worker.deidentification.records import OpenedRecord, ReplacedRecord
 from raflora.worker.deidentification.replacing import Replacer
 from raflora.worker.deidentification.sealed_files import SealedFiles
-from raflora.worker.deidentification.site_columns import columns_of_persons, site_columns
 from raflora.worker.deidentification.tally import Tally
 from raflora.worker.deidentification.values import Value
+from raflora.worker.readers.decoding import leaves_of
 from raflora.worker.readers.rows import Row
 from raflora.worker.readers.spool import spooled
 
 _SAMPLE = 1000  # records that decide which columns name persons
+_TEXTS = ("text", "prompt", "context", "response", "reasoning", "chosen", "rejected", "messages", "choices", "answer")
+_NOT_READ = "not read by the model"
 
 
 @dataclass
@@ -111,3 +118,30 @@ class SiteSearch:
             return replace(record.row, withheld=tuple(record.values(result.findings)))
         invented = tuple((new, finding.kind) for finding, new in result.replacements)
         return replace(record.row, values=result.cells, withheld=invented)
+
+
+def columns_of_persons(config: DataConfig, rows: Sequence[Row]) -> list[str]:
+    """Return the unread columns and keys whose cells in these records are persons' names."""
+    unread = [replace(row, values={name: row.values[name] for name in _unread(config, row)}) for row in rows]
+    return [name for name in person_columns(unread) if name not in LABEL_KEYS]
+
+
+def site_columns(config: DataConfig, task: str, persons: Collection[str] | None, row: Row) -> Columns:
+    """Return the roles of a record's columns. Without `persons`, the record alone decides which name a person."""
+    persons = columns_of_persons(config, [row]) if persons is None else persons
+    kept: dict[str, str] = {}
+    for column in _unread(config, row):
+        leaves = [name for name, _ in leaves_of(column, row.values[column])]
+        others = [name for name in leaves if name == config.group_column or not _identifies(name, persons)]
+        kept |= dict.fromkeys([column] if others == leaves else others, _NOT_READ)
+    return Columns(config, task, kept, dict.fromkeys(persons, Kind.NAME))
+
+
+def _unread(config: DataConfig, row: Row) -> list[str]:
+    read = {getattr(config, f"{key}_column") for key in _TEXTS}
+    read |= {*config.option_columns, *side_columns(row, config).values()}
+    return [name for name in row.values if name not in read]
+
+
+def _identifies(name: str, persons: Collection[str]) -> bool:
+    return name in persons or kind_of_field(name.rpartition(".")[2]) is not None

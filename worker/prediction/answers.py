@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from raflora.common.errors import ConfigError
 from raflora.worker.adapter_files.prompting import DEFAULT_NEW_TOKENS, PromptDefaults
@@ -15,9 +16,11 @@ from raflora.worker.data.records.conversations import (
     Instruction,
     PlainText,
     check_language_settings,
+    prompt_for,
 )
+from raflora.worker.data.records.image_records import chat_settings, image_columns, mark_images, record_format
 from raflora.worker.data.records.prompt_defaults import read_with_defaults
-from raflora.worker.data.records.turns import ASSISTANT
+from raflora.worker.data.records.turns import ASSISTANT, IMAGE_MARK, PART_MARK
 from raflora.worker.prediction.model import InferenceModel
 from raflora.worker.prediction.tally import AnswerTally
 from raflora.worker.readers.rows import Row, is_null, parse_literal
@@ -35,9 +38,11 @@ from raflora.worker.trainer.tasks.language.replies import Answer
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.task import longest_input
+from raflora.worker.trainer.tasks.vision.tokens import ImageTokens
 
 _OPEN = "?"  # stands in for the answer, because the training code reads only answered records
 _INPUTS = {PROMPT_RESPONSE: "prompt_column", MESSAGES: "messages_column", TEXT: "text_column"}
+_LONGEST_NAME = 200  # a longer text holds the image itself
 
 
 class AnswerRecords:
@@ -123,6 +128,43 @@ class AnswerRecords:
             self.defaults,
         )
         return (Instruction(record.text, _OPEN), False) if isinstance(record, PlainText) else (record, not is_open)
+
+
+class ImageAnswerRecords(AnswerRecords):
+    """The checks of a vision-language model's records, which need the processor but no weights."""
+
+    def __init__(self, tokens: ImageTokens, config: DataConfig, defaults: PromptDefaults | None = None) -> None:
+        super().__init__(tokens, chat_settings(config), continues_text=False, defaults=defaults)
+        self._images = tokens.images
+        self._settings = config
+
+    def inputs(self, row: Row) -> Sequence[str]:
+        """See TaskRecords. A table needs an image or a question."""
+        if self._format(row) == MESSAGES:
+            return ("messages_column",)
+        columns = (*image_columns(self.config), self.config.prompt_column)
+        return ("image_column",) if all(is_null(row.values.get(name)) for name in columns) else ()
+
+    def question(self, text: str) -> str:
+        """Return what a person typed as the question of a table's record, with the instruction of training."""
+        return prompt_for(Row("your message", Path(), {self.config.prompt_column: text}), self._settings, may_lack=True)
+
+    def prompt_text(self, row: Row) -> str:
+        """Return the prompt as people read it, with the names of its images. Raises DataError."""
+        text = super().prompt_text(row).replace(PART_MARK, "")
+        for image, _, _ in mark_images(row, self._settings).images:
+            is_name = isinstance(image, str) and len(image) < _LONGEST_NAME
+            text = text.replace(IMAGE_MARK, f"[{image if is_name else 'image'}] ", 1)
+        return text
+
+    def _format(self, row: Row) -> str:
+        return record_format(row, self.config)
+
+    def _record(self, row: Row) -> tuple[Instruction | Conversation, bool]:
+        marked = mark_images(row, self._settings)
+        self._images.require_range(marked.images)
+        record, is_answered = super()._record(marked.row)
+        return replace(record, images=marked.images) if isinstance(record, Conversation) else record, is_answered
 
 
 def decoding_options(

@@ -13,8 +13,7 @@ from raflora.worker.data.columns.label_map import with_mapped_labels
 from raflora.worker.data.data_warnings import warn_truncated
 from raflora.worker.data.images.reading import check_image
 from raflora.worker.data.records.targets import LabelSetReader, NumberReader, target_reader
-from raflora.worker.prediction.batches import by_length, logits_of
-from raflora.worker.prediction.model import InferenceModel
+from raflora.worker.prediction.model import InferenceModel, by_length, logits_of
 from raflora.worker.prediction.tally import ClassTally, TermTally
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.modes import evaluation_mode

@@ -14,8 +14,7 @@ import numpy as np
 from raflora.common.reports.counting import Probabilities, softmax
 from raflora.common.reports.counts import entity_types
 from raflora.worker.config import DataConfig
-from raflora.worker.prediction.batches import by_length, logits_of
-from raflora.worker.prediction.model import InferenceModel
+from raflora.worker.prediction.model import InferenceModel, by_length, logits_of
 from raflora.worker.prediction.tally import EntityTally
 from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal
 from raflora.worker.trainer.modes import evaluation_mode

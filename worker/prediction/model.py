@@ -1,12 +1,15 @@
-"""Loading of an exported adapter or merged model for inference. The base model must be the one that was trained on."""
+"""An export for inference: its loading, onto the base model that it was trained on, and its logits."""
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from peft import PeftModel
 from safetensors import SafetensorError
 from transformers import AutoConfig
@@ -16,6 +19,7 @@ from raflora.common.tasks import Target, task_spec
 from raflora.worker.adapter_files.peft_format import adapted_layers, chat_template_in, with_chat_template
 from raflora.worker.adapter_files.prompting import Prompting
 from raflora.worker.config import ModelConfig
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.accelerator import avoid_attention_plans
 from raflora.worker.trainer.model.base_model import (
     device_of,
@@ -111,6 +115,22 @@ def load_for_inference(exported: ExportedModel, folder: Path, *, is_switchable: 
     if not is_quantized(base):
         live.to(device)
     return InferenceModel(live.eval(), base, device, folder)
+
+
+def by_length(examples: Sequence[Example], batch_size: int) -> list[list[int]]:
+    """Batch the examples' indices, longest first, so that there is little padding."""
+    lengths = [len(example.get("input_ids", example.get("features", ()))) for example in examples]
+    order = sorted(range(len(examples)), key=lambda number: -lengths[number])
+    return [order[start : start + batch_size] for start in range(0, len(order), batch_size)]
+
+
+def logits_of(model: InferenceModel, batch: Mapping[str, Any]) -> NDArray[np.float32]:
+    """Return the logits of a collated batch. Raises ModelError if they are not finite."""
+    inputs = {name: value.to(model.device) for name, value in batch.items() if name != "labels"}
+    logits: NDArray[np.float32] = model.live(**inputs).logits.float().cpu().numpy()
+    if not np.isfinite(logits).all():
+        raise ModelError(f"{model.folder}: the model's output is not finite in {model.base.dtype}; try --dtype float32")
+    return logits
 
 
 def _with_adapter(base: Any, adapter: Path, *, is_switchable: bool) -> Any:

@@ -100,7 +100,7 @@ class Inference:
         """The task's view of a record. The modules of NER and of language models take seconds to import."""
         defaults = self._exported.prompting.defaults
         if self.spec.is_vision_language:
-            from raflora.worker.prediction.image_answers import ImageAnswerRecords  # noqa: PLC0415
+            from raflora.worker.prediction.answers import ImageAnswerRecords  # noqa: PLC0415
             from raflora.worker.trainer.tasks.vision.tokens import ImageTokens  # noqa: PLC0415
 
             return ImageAnswerRecords(ImageTokens(self._folder, self.config), self.config, defaults)

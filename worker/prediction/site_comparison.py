@@ -8,10 +8,9 @@ from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import WorkerConfig
 from raflora.worker.data.records.conversations import TEXT, format_of
 from raflora.worker.data.records.turns import turns_in
-from raflora.worker.prediction.answers import AnswerRecords, decoding_options
+from raflora.worker.prediction.answers import AnswerRecords, ImageAnswerRecords, decoding_options
 from raflora.worker.prediction.comparison import Question, compare_answers, question_in, scored_answers
 from raflora.worker.prediction.comparison_page import comparison_page
-from raflora.worker.prediction.image_answers import ImageAnswerRecords
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.language.tokens import Tokens

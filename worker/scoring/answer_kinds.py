@@ -5,7 +5,7 @@ from collections.abc import Hashable
 from enum import Enum, auto
 from functools import lru_cache
 
-from raflora.common.text.scripts import UNSPACED
+from raflora.common.text.languages import UNSPACED
 from raflora.worker.data.records.answers import comparable_text
 from raflora.worker.scoring.json_values import split_json
 from raflora.worker.scoring.word_overlap import words_of

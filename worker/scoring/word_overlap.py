@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from functools import lru_cache
 
-from raflora.common.text.scripts import UNSPACED
+from raflora.common.text.languages import UNSPACED
 
 _SIGN = re.compile(r"(?<![0-9a-z])-(?=\d)")
 _IN_NUMBER = re.compile(r"(?<=\d)([.,:/])(?=\d)")

@@ -1,17 +1,19 @@
 """The files that `--for llama.cpp` adds to an exported PEFT folder."""
 
 import json
+from contextlib import closing
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import numpy as np
+from gguf import GGUFType, GGUFWriter, Keys
+
 from raflora.cli.results.llama_cpp import commands, ollama_template
-from raflora.cli.results.llama_cpp.adapter_file import write_adapter
-from raflora.cli.results.llama_cpp.base_file import base_refusal, write_base
+from raflora.cli.results.llama_cpp.base_file import CONVERT_INSTEAD, base_refusal, write_base
 from raflora.cli.results.llama_cpp.commands import ServedFormat
-from raflora.cli.results.llama_cpp.layouts import MERGE_INSTEAD, Layout, layout_of
-from raflora.cli.results.llama_cpp.vocabulary import CONVERT_INSTEAD
+from raflora.cli.results.llama_cpp.layouts import MERGE_INSTEAD, Layout, gguf_name, layout_of
 from raflora.cli.results.origin import Origin
 from raflora.cli.results.report import Usage
 from raflora.cli.results.vllm import unknown_request
@@ -131,3 +133,21 @@ def plan_export(origin: Origin, base: ModelConfig, *, with_base: bool) -> GgufEx
     from raflora.worker.trainer.model.merge import verified_base  # noqa: PLC0415 - needs torch
 
     return replace(plan, checkpoint=str(verified_base(base, origin.base_model_digest)))
+
+
+def write_adapter(path: Path, adapter: Adapter, scaling: float, layout: Layout) -> None:
+    """Write the factors in float32. Raises Failed for a layer that the layout does not have."""
+    with closing(GGUFWriter(path, layout.architecture)) as writer:
+        writer.add_type(GGUFType.ADAPTER)
+        writer.add_string(Keys.Adapter.TYPE, "lora")
+        # llama.cpp always divides alpha by the rank, so PEFT's lora_alpha would be wrong with rsLoRA.
+        writer.add_float32(Keys.Adapter.LORA_ALPHA, scaling * adapter.rank)
+        for layer, factors in sorted(adapter.modules.items()):
+            name = gguf_name(layer)
+            lora_A = factors.lora_A[:, layout.columns(layer, factors.lora_A.shape[1])]
+            lora_B = factors.lora_B[layout.rows(layer, len(factors.lora_B))]
+            writer.add_tensor(f"{name}.lora_a", np.ascontiguousarray(lora_A, np.float32))
+            writer.add_tensor(f"{name}.lora_b", np.ascontiguousarray(lora_B, np.float32))
+        writer.write_header_to_file()
+        writer.write_kv_data_to_file()
+        writer.write_tensors_to_file()

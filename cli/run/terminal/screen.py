@@ -16,13 +16,15 @@ from rich.table import Column
 from rich.text import Text
 
 from raflora.cli.run.terminal import progress
-from raflora.cli.run.terminal.evaluations import evaluations_table
 from raflora.cli.run.terminal.log_file import FILE_NAME, LogFile
 from raflora.cli.run.terminal.progress import Event, ProgressLine
 from raflora.cli.support.formatting import plain, plain_lines
 from raflora.cli.support.output import stderr_console
+from raflora.cli.watching.evaluation_screen import value_of
+from raflora.common.telemetry.metric_names import LOSS, SCORES
 from raflora.worker.agent.display import displaying
 from raflora.worker.agent.messages import Task
+from raflora.worker.agent.personalization.gain import aligned, score_title
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer_protocol import ProgressMade
 
@@ -149,6 +151,16 @@ class WorkerScreen(logging.Handler):
             self._task = self.bar.add_task(
                 plain(line.title), total=line.steps or None, completed=line.step, steps=steps
             )
+
+
+def evaluations_table(evaluations: Sequence[Event]) -> list[str]:
+    """Return the site's own evaluations of the global adapter, unless they have no score and no loss."""
+    names = [name for name in (*SCORES, LOSS) if any(name in each for each in evaluations)]
+    if not names:
+        return []
+    titles = ("loss" if name == LOSS else score_title(name) for name in names)
+    rows = [(f"after round {each['round']}", *(value_of(each, name) for name in names)) for each in evaluations]
+    return aligned([("Global adapter on your test records", *titles), *rows])
 
 
 def _is_in_foreground() -> bool:

@@ -5,11 +5,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Self
 
-import numpy as np
-
-from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.core_matrix import as_lora
-from raflora.common.lora.remainder import Remainder
 from raflora.common.lora.target_range import in_target_units
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.system.durable import write_durably
@@ -21,6 +18,7 @@ from raflora.worker.agent.final_adapter import read_result
 from raflora.worker.agent.messages import printable
 from raflora.worker.agent.personalization.gain import TITLES
 from raflora.worker.agent.personalization.history import TrainingHistory
+from raflora.worker.agent.personalization.initialization import with_frozen_directions
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import Personalization
 from raflora.worker.config import WorkerConfig
@@ -71,7 +69,7 @@ class ExportContents:
         if located.trains_core:
             adapter = as_lora(adapter, loaded.spec, scaling=located.scaling)
         else:
-            adapter = with_remainder(adapter, remainder, scaling=scaling)
+            adapter = with_frozen_directions(adapter, remainder, scaling=scaling)
         base = loaded.base_model or config.model.path
         found = cls(adapter, scaling, kept, base, loaded.base_model_digest, sentence, title=TITLES[kept])
         return replace(found, preprocessing=loaded.preprocessing, prompting=loaded.prompting)
@@ -80,20 +78,6 @@ class ExportContents:
     def is_class_prior(self) -> bool:
         """Whether the adapter differs from the global one only in its output bias."""
         return self.kept is Kept.HOME and self.personalization is Personalization.CLASS_PRIOR
-
-
-def with_remainder(adapter: Adapter, remainder: Remainder, *, scaling: float) -> Adapter:
-    """Append the frozen remainder to the adapter, dividing it by `scaling` because PEFT scales all directions."""
-    if not remainder:
-        return adapter
-    modules = {
-        name: Factors(
-            np.concatenate([own.lora_A, remainder[name].lora_A]),
-            np.concatenate([own.lora_B, remainder[name].lora_B / np.float32(scaling)], axis=1),
-        )
-        for name, own in adapter.modules.items()
-    }
-    return Adapter(modules, adapter.tensors)
 
 
 def write_personalized(folder: Path, made: ExportContents, past: TrainingHistory) -> None:

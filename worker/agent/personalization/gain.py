@@ -1,6 +1,6 @@
 """A site's gain over local-only training, and its table."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -103,3 +103,21 @@ def score_title(metric: str) -> str:
 def score_text(metric: str, value: float) -> str:
     """Format a score. Word overlap is no share of right answers, so it is no percentage."""
     return f"{value:.3f}" if metric == ROUGE_L else f"{100 * value:.1f} %"
+
+
+def result_table(gain: Gain) -> list[str]:
+    """Return the models' scores and what the site's model keeps, as far as they were measured."""
+    if gain.models or not gain.num_records:
+        return table_lines(gain)
+    scores = {Kept.ALONE: gain.alone, Kept.TOGETHER: gain.together, Kept.HOME: gain.home}
+    rows = [
+        (TITLES[model], score_text(gain.metric, score), "<- your model" * (model == gain.kept))
+        for model, score in scores.items()
+    ]
+    return [*aligned([("Model", score_title(gain.metric) or "score", ""), *rows]), *table_lines(gain)]
+
+
+def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Lay out a plain table, with the first column on the left and the others on the right."""
+    first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
+    return ["  ".join([title.ljust(first), *map(str.rjust, cells, widths)]).rstrip() for title, *cells in rows]

@@ -1,10 +1,11 @@
-"""The SVDs of personalization: the sum from which fine-tuning starts, and the order of an export. No I/O."""
+"""The sum from which fine-tuning starts, and the directions of an export and their order. No I/O."""
 
 import numpy as np
 from numpy.typing import NDArray
 
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.core_matrix import with_remainder
+from raflora.common.lora.remainder import Remainder
 from raflora.common.system.blas import single_threaded_blas
 
 # The weight of each update. At full weight their sum overshoots, because both have learned much the same things.
@@ -34,6 +35,20 @@ def strongest_first(adapter: Adapter) -> Adapter:
         modules[name] = Factors(
             np.pad(found.lora_A, ((0, missing), (0, 0))), np.pad(found.lora_B, ((0, 0), (0, missing)))
         )
+    return Adapter(modules, adapter.tensors)
+
+
+def with_frozen_directions(adapter: Adapter, remainder: Remainder, *, scaling: float) -> Adapter:
+    """Append the frozen remainder to the adapter, dividing it by `scaling` because PEFT scales all directions."""
+    if not remainder:
+        return adapter
+    modules = {
+        name: Factors(
+            np.concatenate([own.lora_A, remainder[name].lora_A]),
+            np.concatenate([own.lora_B, remainder[name].lora_B / np.float32(scaling)], axis=1),
+        )
+        for name, own in adapter.modules.items()
+    }
     return Adapter(modules, adapter.tensors)
 
 

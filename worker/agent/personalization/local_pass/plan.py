@@ -1,4 +1,4 @@
-"""What a site trains after the federation, and which adapter it keeps. Pure.
+"""What a site trains after the federation, at which rank, and which adapter it keeps. Pure.
 
 The agent, the simulation and the benchmarks execute this plan. docs/decisions/0050 has the reasons.
 """
@@ -10,13 +10,14 @@ from typing import Self
 
 import numpy as np
 
-from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors, initial_adapter, slice_adapter
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors, effective, initial_adapter, slice_adapter
 from raflora.common.lora.core_matrix import directions_of, name_of_core, strengths_of, with_remainder
 from raflora.common.lora.remainder import Remainder
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.reports.knowledge import Knowledge
 from raflora.common.system.blas import single_threaded_blas
 from raflora.common.telemetry.metric_names import WHOLE_ANSWERS
+from raflora.worker.agent.personalization.initialization import strongest_first, with_frozen_directions
 from raflora.worker.agent.personalization.recipe import Stage, single_run
 from raflora.worker.agent.personalization.selection import MIN_CLEAR_VALUES, difference, mean_difference
 from raflora.worker.agent.personalization.selection import Adapter as Kept
@@ -174,6 +175,26 @@ def reconsidered(choice: Choice, num_validation: int, tested: Mapping[str, Evide
     return replace(choice, kept=Kept.ALONE) if tested[Kept.ALONE].beats(tested[choice.kept]) else choice
 
 
+def next_lower(too_high: int, *, own: int) -> int:
+    """Return the rank to try after one that did not fit. `own` has fit in the rounds."""
+    return max(own, too_high // 2)
+
+
+def with_slice_of(rank: int, held: SiteAdapter, *, scaling: float) -> SiteAdapter:
+    """Return the same function with so many trainable directions."""
+    if rank == held.adapter.rank:
+        return held
+    return SiteAdapter.divided(_whole(held, scaling), rank, scaling=scaling)
+
+
+def truncated(held: SiteAdapter, global_rank: int, *, scaling: float) -> SiteAdapter:
+    """Return the best approximation of the global rank. A slice that was trained beside a core adds its own rank."""
+    if held.rank <= global_rank:
+        return held
+    strongest = slice_adapter(strongest_first(_whole(held, scaling)), global_rank, scaling=1.0)
+    return SiteAdapter.divided(strongest, held.adapter.rank, scaling=scaling)
+
+
 def _with_core(name: str, own: Factors, rest: Factors, core: Array) -> Factors:
     """Return the remainder plus U K V, as the trainer computes them (trainer/model/core_with_slice.py)."""
     whole = with_remainder(own, rest)
@@ -182,3 +203,7 @@ def _with_core(name: str, own: Factors, rest: Factors, core: Array) -> Factors:
     strengths[: own.rank] = 0.0
     with single_threaded_blas():  # the result can depend on the number of threads
         return Factors(bases.lora_A, bases.lora_B @ (np.diag(strengths) + core))
+
+
+def _whole(held: SiteAdapter, scaling: float) -> Adapter:
+    return with_frozen_directions(effective(held.adapter, scaling=scaling), held.remainder, scaling=1.0)

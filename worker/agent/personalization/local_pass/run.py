@@ -26,11 +26,13 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     for_what_is_left,
     interpolated,
     missed_share,
+    next_lower,
     plan_for,
     reconsidered,
+    truncated,
     untrained,
+    with_slice_of,
 )
-from raflora.worker.agent.personalization.local_pass.ranks import next_lower, truncated, with_slice_of
 from raflora.worker.agent.personalization.recipe import Stage
 from raflora.worker.agent.personalization.runner import Runner
 from raflora.worker.agent.personalization.selection import Adapter as Kept
