@@ -24,7 +24,6 @@ from raflora.cli.help_pages import asks_for_help, print_help
 from raflora.cli.support.errors import ExitCode, error_message, exit_code_of
 from raflora.cli.support.formatting import plain
 from raflora.common.errors import RafloraError
-from raflora.common.settings import quiet_grpc_core
 from raflora.common.version import software_version
 
 app = App(
@@ -45,7 +44,7 @@ _HELP = Group.create_ordered("Reference")
 app.command("raflora.cli.one_machine.demo:demo", group=_START, sort_key=1)
 app.command("raflora.cli.joining.deidentify:deidentify", group=_START, sort_key=2)
 app.command("raflora.cli.planning.plan:plan", group=_START, sort_key=3)
-app.command("raflora.cli.setup.init:init", group=_START, sort_key=4)
+app.command("raflora.cli.setup.init_command:init", group=_START, sort_key=4)
 app.command("raflora.cli.admin.site:app", name="site", group=_START, sort_key=5)
 app.command("raflora.cli.run.coordinator:coordinator", group=_START, sort_key=6)
 app.command("raflora.cli.run.worker:worker", group=_START, sort_key=7)
@@ -96,12 +95,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code. `arguments` defaults to `sys.argv[1:]`."""
     tokens = sys.argv[1:] if arguments is None else list(arguments)
     _never_fail_on_encoding()
-    quiet_grpc_core()
     try:
         if asks_for_help(app, tokens):
             print_help(app, tokens)
             result = ExitCode.OK
         else:
+            from raflora.common.settings import quiet_grpc_core  # noqa: PLC0415 - loads pydantic
+
+            quiet_grpc_core()
             result = app(tokens, exit_on_error=False, print_error=False)
         sys.stdout.flush()
     except MissingArgumentError as error:

@@ -19,8 +19,9 @@ import numpy as np
 import torch
 from task_cases import CASES
 
-from raflora.cli.setup.init import UpdateOptions, _place_settings, _settings
+from raflora.cli.setup.init import _place_settings, _settings
 from raflora.cli.setup.init_model import ModelSections
+from raflora.cli.setup.init_options import UpdateOptions
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.lora.codec import digest_of, encode
 from raflora.common.recipe.epoch_parts import plan_for_site

@@ -26,9 +26,10 @@ from raflora.cli.planning.rounds import with_planned_rounds, with_sized_training
 from raflora.cli.planning.sums_forecast import forecast_sums
 from raflora.cli.planning.tables import PlanAssumptions, plan_json, plan_screen
 from raflora.cli.planning.whole_time import Timings, whole_time
-from raflora.cli.results.sharing import Risk
-from raflora.cli.setup.init import FinishIn, FromAdapter, UpdateOptions, proposed_settings
-from raflora.cli.setup.init_model import ModelOptions, prompt_for_model
+from raflora.cli.results.risks import Risk
+from raflora.cli.setup.init import proposed_settings
+from raflora.cli.setup.init_model import prompt_for_model
+from raflora.cli.setup.init_options import FinishIn, FromAdapter, ModelOptions, UpdateOptions
 from raflora.cli.setup.model_files import MetadataUnavailable, local_copy, read_metadata
 from raflora.cli.support.base_location import noted_base
 from raflora.cli.support.errors import Failed

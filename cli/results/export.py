@@ -37,7 +37,8 @@ from raflora.cli.results.origin import (
 from raflora.cli.results.preprocessing import preprocessing_warnings, write_into_merged, write_template_with_defaults
 from raflora.cli.results.prompt_format import with_prompt_format
 from raflora.cli.results.report import ExportResult, Usage, as_json, lines_of
-from raflora.cli.results.sharing import Accept, audit_lines, check_may_leave, findings_on, read_source, recorded_risks
+from raflora.cli.results.risks import Accept
+from raflora.cli.results.sharing import audit_lines, check_may_leave, findings_on, read_source, recorded_risks
 from raflora.cli.results.staging import files_in, prepare_destination, staged
 from raflora.cli.results.vllm import (
     ACCEPTED_RANKS,

@@ -8,12 +8,10 @@ import os
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Literal
-
-from cyclopts import Parameter
 
 from raflora.cli.results.origin import BEST_FOLDER, Budget, Origin, PrivacySection, read_origin
 from raflora.cli.results.privacy_section import withdrawn_inside
+from raflora.cli.results.risks import Risk
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.site_model import current_settings
@@ -28,11 +26,6 @@ from raflora.worker.agent.personalization.data_digest import OPT_OUTS
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.agent.personalization.site_model import SiteModel, global_copy, predates_opt_outs, site_model
 
-Risk = Literal["leakage", "withdrawn", "no-budget", "untested"]
-Accept = Annotated[
-    tuple[Risk, ...],
-    Parameter(help="Pass the weights on despite this finding, which otherwise stops the command. Repeatable."),
-]
 _RECORDED: dict[Risk, str] = {
     "leakage": "failed a leakage test",
     "withdrawn": "hold withdrawn data",

@@ -1,4 +1,4 @@
-"""`raflora init`: creates a certificate authority (CA), the operator's identity and a mutual TLS settings file."""
+"""The work of `raflora init`: a certificate authority (CA), the operator's identity and the settings file."""
 
 import re
 import socket
@@ -6,25 +6,18 @@ import time
 import tomllib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Any
 
-from cyclopts import Parameter
-from cyclopts.types import UInt16
-from cyclopts.validators import Number
 from pydantic import ValidationError
 
 from raflora.cli.admin.authority import ACCESS_DAYS, open_authority
 from raflora.cli.results.origin import Budget, Origin
-from raflora.cli.results.sharing import Accept, Finding, Risk, check_may_leave, findings_on, read_source
-from raflora.cli.setup.init_model import (
-    EXAMPLE,
-    UNKNOWN_HEAD,
-    ModelOptions,
-    ModelSections,
-    model_sections,
-)
+from raflora.cli.results.risks import Risk
+from raflora.cli.results.sharing import Finding, check_may_leave, findings_on, read_source
+from raflora.cli.setup.init_model import EXAMPLE, UNKNOWN_HEAD, ModelSections, model_sections
+from raflora.cli.setup.init_options import ModelOptions, UpdateOptions
 from raflora.cli.setup.initial_adapter import read_folder, rehearse, warm_sections
 from raflora.cli.setup.settings_file import settings_text
 from raflora.cli.support.base_location import local_base, note_base
@@ -32,7 +25,6 @@ from raflora.cli.support.site_model import adapter_in, best_in
 from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import ADDRESS_FILE
 from raflora.common.errors import ConfigError
-from raflora.common.recipe.defaults import RecipeChoice
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings_paths import LOCATION_FILE
 from raflora.common.system.durable import rename_durably, sweep_parts, write_durably
@@ -81,69 +73,22 @@ _NOT_PRIVATE = (
 
 _WAITING = {"round_deadline_seconds": 1800, "max_wait_seconds": 72000, "first_round_seconds": 600}
 
-Passes = Annotated[float | None, Parameter(validator=Number(gte=0.001, lte=10_000))]
 
-
-@Parameter(name="*")
-@dataclass(frozen=True)
-class UpdateOptions:
-    """Options that determine what sites train and upload."""
-
-    method: Literal["raflora", "core"] = "raflora"
-    """The aggregation method. With `core`, all sites train the same small matrix per layer (`raflora docs ranks`)."""
-    masked: Annotated[
-        bool | None, Parameter(name=("--secure-aggregation", "--masked"), negative="--no-secure-aggregation")
-    ] = None
-    """Secure aggregation is on by default: the coordinator sees only the sum of the updates. It needs three
-    organizations. With --no-secure-aggregation, fewer suffice, and the operator can read each update."""
-    epsilon: Annotated[float | None, Parameter(validator=Number(gt=0, lte=100))] = None
-    """Design the federation for differential privacy, and propose this budget to each site; 8 is a usual choice.
-    Needs secure aggregation."""
-    passes: Passes = None
-    """Passes over each site's records, which the coordinator divides into rounds. The default depends on the task.
-    If you give it, the coordinator adds no passes, but a language model's small site makes up to three times as
-    many."""
-    recipe: RecipeChoice | None = None
-    """How the rank slices of a language or vision-language model are trained. The default is 5. Other tasks, and
-    private federations, have only one recipe (`raflora docs recipes`)."""
-    global_rank: Annotated[int | None, Parameter(validator=Number(gte=1, lte=4096))] = None
-    """The rank of the global adapter. The default follows from the model. A lower one trains faster on a CPU, and
-    can learn less."""
-    learning_rate: Annotated[float | None, Parameter(validator=Number(gt=0, lte=10))] = None
-    """The learning rate of the first round. A language model's default grows by itself if the records are few."""
-
-
-FromAdapter = Annotated[
-    Path | None, Parameter(help="Warm start from the LoRA adapter in this PEFT folder or worker's state folder.")
-]
-FinishIn = Annotated[
-    str, Parameter(help="Time for all rounds, such as 12h, without the final scoring. Slow sites train less.")
-]
-
-
-def init(
-    folder: Annotated[Path, Parameter(help="A new folder for the federation.")],
-    /,
+def create_federation(
+    folder: Path,
     *,
-    name: Annotated[
-        tuple[str, ...],
-        Parameter(help="Host name that workers use to reach the coordinator. Repeatable, preferred first."),
-    ] = (),
-    federation: Annotated[str, Parameter(help="Name of the federation. Default: the name of FOLDER.")] = "",
-    port: Annotated[UInt16, Parameter(help="Port that the coordinator listens on.")] = 7070,
-    if_missing: Annotated[bool, Parameter(help="Create only the parts that do not exist yet.")] = False,
-    ask: Annotated[bool, Parameter(help="Prompt for the base model, the task and secure aggregation.")] = False,
-    from_adapter: FromAdapter = None,
-    accept: Accept = (),
-    finish_in: FinishIn = NO_LIMIT,
-    updates: UpdateOptions = UpdateOptions(),
-    subject: ModelOptions = ModelOptions(),
+    name: tuple[str, ...],
+    federation: str,
+    port: int,
+    if_missing: bool,
+    ask: bool,
+    from_adapter: Path | None,
+    accept: Collection[Risk],
+    finish_in: str,
+    updates: UpdateOptions,
+    subject: ModelOptions,
 ) -> None:
-    """Create a federation: its settings and certificates.
-
-    Writes a certificate authority (CA), the operator's identity and federation.toml to FOLDER. Existing files are never
-    overwritten. Keep FOLDER/authority private: anyone who can read it can issue certificates for the federation.
-    """
+    """Write the parts of a federation that do not exist yet, and print the next steps. Raises ConfigError."""
     time_limit = _time_limit(finish_in, updates)
     given = folder
     folder = folder.resolve()

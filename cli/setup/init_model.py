@@ -8,9 +8,9 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import tomlkit
-from cyclopts import Parameter
 
 from raflora.cli.setup.conventions import check_weight_files, translation_languages
+from raflora.cli.setup.init_options import ModelOptions
 from raflora.cli.setup.model_files import (
     MetadataUnavailable,
     ModelMetadata,
@@ -76,34 +76,6 @@ _WITHOUT_TOWER = "# without the vision tower, which no text reaches"
 _UNCHECKED = "# Not checked: global_rank must not exceed the width of any layer; `raflora spec` lists them."
 # Names of transformers classes that do not generate text.
 _NON_GENERATIVE = re.compile(r"For(MaskedLM|PreTraining|QuestionAnswering|\w*Classification)")
-
-
-@Parameter(name="*")
-@dataclass(frozen=True)
-class ModelOptions:
-    """The base model and task that the sites fine-tune."""
-
-    model: str = ""
-    """Base model: a Hugging Face Hub ID or a folder. If omitted, an example is written."""
-    task: str = ""
-    """Task: sequence-classification (the default with --labels), causal-lm, image-classification,
-    token-classification, multi-label-classification, regression, seq2seq, speech-to-text, dpo,
-    image-text-to-text, ..."""
-    labels: tuple[str, ...] = ()
-    """Class labels, in order: --labels no --labels yes, or --labels no,yes. For NER, the entity types."""
-    head: tuple[str, ...] = ()
-    """Head layers (modules_to_save), if `init` cannot detect them: pre_classifier,classifier."""
-    target: str = ""
-    """For regression: the target's column and the range of nearly all its values, such as length_of_stay=0..30."""
-    language: str = ""
-    """For speech-to-text: the code of the spoken language. Default: en."""
-    source_language: str = ""
-    """For a translation: the code of the source language, as the model spells it: de, de_DE or deu_Latn."""
-    target_language: str = ""
-    """For a translation: the code of the target language."""
-    target_modules: tuple[str, ...] = ()
-    """Layers to adapt, by name suffix or pattern: q_proj,v_proj. Fewer train faster. Default: all linear layers,
-    for which the other defaults are still sized. The first worker that joins checks the names and the rank."""
 
 
 @dataclass(frozen=True)

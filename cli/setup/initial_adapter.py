@@ -12,7 +12,8 @@ from typing import Any
 
 from raflora.cli.results.origin import Origin, read_origin
 from raflora.cli.setup.conventions import check_output_layer, check_vocabulary, languages_in, read_chat_template
-from raflora.cli.setup.init_model import ModelOptions, ModelSections, model_sections
+from raflora.cli.setup.init_model import ModelSections, model_sections
+from raflora.cli.setup.init_options import ModelOptions
 from raflora.cli.setup.model_files import MetadataUnavailable, read_metadata
 from raflora.cli.support.output import load_libraries
 from raflora.common.errors import AdapterMismatch, ConfigError, NotFinite, RafloraError

@@ -12,8 +12,8 @@ import transformers
 from raflora.cli.main import main
 from raflora.cli.planning.checkpoint_shapes import estimate_shapes, exact_shapes
 from raflora.cli.planning.footprint import BaseFacts
-from raflora.cli.setup.init import UpdateOptions, proposed_settings
-from raflora.cli.setup.init_model import ModelOptions
+from raflora.cli.setup.init import proposed_settings
+from raflora.cli.setup.init_options import ModelOptions, UpdateOptions
 from raflora.cli.setup.model_files import MetadataUnavailable
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import count_parameters

@@ -1,11 +1,14 @@
 """The command line's help: its order, its descriptions and its two second spellings."""
 
 import re
+import subprocess
+import sys
 
 import pytest
 from releases import TODAY
 
 from raflora.cli import everyday
+from raflora.cli.help_pages import _import_paths, _summary_of
 from raflora.cli.main import app, main
 
 
@@ -90,3 +93,16 @@ def test_local_names_its_workers() -> None:
 
 def test_the_help_of_site_describes_the_command_that_is_loaded_lazily() -> None:
     assert "Remove a site permanently" in TODAY.run("site", "--help")
+
+
+@pytest.mark.parametrize("tokens", [["--help"], ["--help", "--all"], ["init", "--help"]])
+def test_the_first_help_pages_load_no_slow_library(tokens: list[str]) -> None:
+    program = "import sys; from raflora.cli.main import main; main(sys.argv[1:]); print(*sys.modules, file=sys.stderr)"
+    done = subprocess.run([sys.executable, "-c", program, *tokens], capture_output=True, text=True, check=True)
+    assert "Usage: raflora" in done.stdout
+    assert not {"numpy", "grpc", "pydantic", "sqlalchemy", "cryptography", "torch"}.intersection(done.stderr.split())
+
+
+def test_the_list_of_commands_has_the_first_line_of_each_help_page() -> None:
+    for name, path in _import_paths(app).items():
+        assert _summary_of(path) == app[name].help.splitlines()[0]

@@ -24,8 +24,8 @@ from vision_models import FAMILIES, save_picture, save_scan, save_vision_model
 from raflora import load
 from raflora.cli.main import main
 from raflora.cli.planning.checkpoint_shapes import estimate_shapes
-from raflora.cli.setup.init import UpdateOptions, proposed_settings
-from raflora.cli.setup.init_model import ModelOptions
+from raflora.cli.setup.init import proposed_settings
+from raflora.cli.setup.init_options import ModelOptions, UpdateOptions
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.settings import load_settings
 from raflora.common.tasks import IMAGE_TEXT

@@ -14,7 +14,8 @@ from tiny_models import save_bpe
 from transformers import AutoConfig, AutoModelForCausalLM
 from transformers.models.auto import modeling_auto
 
-from raflora.cli.setup.init_model import ModelOptions, model_sections
+from raflora.cli.setup.init_model import model_sections
+from raflora.cli.setup.init_options import ModelOptions
 from raflora.cli.setup.model_heads import ENCODER_DECODERS, ENCODERS, UNSUPPORTED_DECODERS, head_of_family
 from raflora.cli.setup.model_layers import GATED_FAMILIES, PLAIN_FAMILIES
 from raflora.common.errors import ConfigError

@@ -20,7 +20,8 @@ pytest.importorskip("torch")
 from tiny_models import BERT_ORDER, LLAMA_ORDER, MOODS, save_bert, save_distilbert, save_vit, tiny_llama
 
 from raflora.cli.main import main
-from raflora.cli.setup.init_model import UNKNOWN_HEAD, ModelOptions, model_sections
+from raflora.cli.setup.init_model import UNKNOWN_HEAD, model_sections
+from raflora.cli.setup.init_options import ModelOptions
 from raflora.cli.setup.model_files import read_metadata
 from raflora.common.errors import ConfigError
 from raflora.coordinator.config import AdapterConfig

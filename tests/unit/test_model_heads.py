@@ -23,7 +23,8 @@ from transformers import (
 )
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING_NAMES
 
-from raflora.cli.setup.init_model import ModelOptions, model_sections
+from raflora.cli.setup.init_model import model_sections
+from raflora.cli.setup.init_options import ModelOptions
 from raflora.cli.setup.model_heads import _HEADS, head_of_family, needs_pooler, takes_lora
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model.adapter import load_model

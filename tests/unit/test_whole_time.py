@@ -9,8 +9,8 @@ from raflora.cli.main import app, main
 from raflora.cli.planning.cost import PlanInputs, PlannedSite, plan_federation
 from raflora.cli.planning.footprint import BaseFacts, StepSetting
 from raflora.cli.planning.whole_time import Timings, whole_time
-from raflora.cli.setup.init import UpdateOptions, proposed_settings
-from raflora.cli.setup.init_model import ModelOptions
+from raflora.cli.setup.init import proposed_settings
+from raflora.cli.setup.init_options import ModelOptions, UpdateOptions
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.state import Profile
