@@ -18,7 +18,7 @@ from raflora.cli.one_machine.processes import Child, Children, ForkServers, outp
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import Failed
 from raflora.common.errors import Unavailable
-from raflora.common.transport.connection import reach
+from raflora.common.transport.connection import fetch_status, reach
 from raflora.v1 import status_pb2, status_pb2_grpc
 from raflora.worker.adapter_files.model_record import RECORD_FILE
 from raflora.worker.agent.personalization.gain import Gain
@@ -134,11 +134,11 @@ async def run_federation(
         coordinator = await children.start(
             "the coordinator",
             *("coordinator", "--config", str(files.coordinator)),
-            *(word for override in files.coordinator_overrides for word in ("--set", override)),
+            *(f"--set={override}" for override in files.coordinator_overrides),
             log=files.folder / "coordinator.log",
         )
         address = await _address_of(coordinator)
-        record.ending = await _status_at(address)
+        record.ending = await fetch_status(Connection(coordinator=address, timeout_seconds=_CALL_SECONDS))
         record.was_over = record.ending.phase == status_pb2.PHASE_FINISHED
         audience.listens(address)
         started_here = {} if record.was_over else files.workers
@@ -146,11 +146,7 @@ async def run_federation(
             await children.start(
                 f"worker {name}",
                 *("worker", "--config", str(settings)),
-                *(
-                    word
-                    for one in (f"coordinator.address={address}", *files.worker_overrides)
-                    for word in ("--set", one)
-                ),
+                *(f"--set={one}" for one in (f"coordinator.address={address}", *files.worker_overrides)),
                 log=files.folder / f"{name}.log",
             )
             for name, settings in started_here.items()
@@ -203,12 +199,6 @@ async def run_export(export: Export, address: str, log: Path, nursery: Path | No
     except Failed as error:
         raise Failed(f"{error}\nThe trained adapter is saved. Rerun the command to retry only the export.") from None
     return (*report["load"], *report["warnings"])
-
-
-async def _status_at(address: str) -> Status:
-    async with reach(Connection(coordinator=address, timeout_seconds=_CALL_SECONDS)) as channel:
-        stub = status_pb2_grpc.StatusServiceStub(channel)
-        return (await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=_CALL_SECONDS)).status
 
 
 async def _address_of(coordinator: Child) -> str:

@@ -1,7 +1,6 @@
 """`raflora local`: run a complete federation on one machine from its settings files, in a single terminal."""
 
 import json
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -19,7 +18,7 @@ from raflora.cli.reports.metrics_text import baseline_verdict
 from raflora.cli.reports.screens import metrics_screen
 from raflora.cli.support.errors import ExitCode
 from raflora.cli.support.formatting import counted, human_seconds, plain
-from raflora.cli.support.output import Format, open_table, stderr_console, stdout_console
+from raflora.cli.support.output import Format, finite, open_table, stderr_console, stdout_console
 from raflora.cli.support.roles import settings_of
 from raflora.cli.watching.evaluation_screen import best_line, value_of
 from raflora.cli.watching.gains import gains_table
@@ -251,12 +250,12 @@ def as_json(federation: str, story: RunRecord, places: OutputPaths) -> dict[str,
                 "rank": site.lora_rank,
                 "num_examples": site.num_examples,
                 "central": site.central,
-                "metrics": _finite(site.metrics),
+                "metrics": finite(dict(sorted(site.metrics.items()))),
             }
             for site in _by_rank(last)
         ],
-        "federated_metrics": _finite(last.federated_metrics),
-        "central_metrics": _finite(last.central_metrics),
+        "federated_metrics": finite(dict(sorted(last.federated_metrics.items()))),
+        "central_metrics": finite(dict(sorted(last.central_metrics.items()))),
         "energies": [
             {"low": p.low, "high": p.high, "energy_share": p.energy_share, "contributors": p.contributors}
             for p in last.partitions
@@ -269,8 +268,3 @@ def as_json(federation: str, story: RunRecord, places: OutputPaths) -> dict[str,
 
 def _by_rank(summary: status_pb2.RoundSummary) -> list[status_pb2.EvaluationSummary]:
     return sorted(summary.evaluations, key=lambda evaluation: (evaluation.lora_rank, evaluation.client_id))
-
-
-def _finite(metrics: Mapping[str, float]) -> dict[str, float | None]:
-    """Replace NaN and infinity, which JSON cannot represent, with None."""
-    return {name: value if math.isfinite(value) else None for name, value in sorted(metrics.items())}

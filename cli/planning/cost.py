@@ -336,13 +336,11 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
     """Plan one rank. `cohort_bytes` is the concurrent (download, upload) traffic on the coordinator's link."""
     spec = inputs.trained_spec
     sites = [site for site in inputs.sites if site.rank == rank]
-    size_bytes = _slice_bytes(inputs, rank)
-    remainder_bytes = _remainder_bytes(inputs, rank)
     update_spec = trained_spec(inputs.spec, rank, inputs.setting)
     update_bytes = _update_bytes(inputs, rank)
     replica, patch = _replica_and_patch_bytes(inputs)
     links = inputs.links
-    (all_down, all_up) = cohort_bytes
+    all_down, all_up = cohort_bytes
     step = footprint_at(inputs, rank, inputs.setting)
     one_by_one = footprint_at(inputs, rank, replace(inputs.setting, micro_batch=1))
     measured = [site.profile.measured for site in sites if site.profile.measured is not None]
@@ -352,8 +350,8 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
         sites=tuple(site.name for site in sites),
         lora_parameters=count_parameters(spec, rank) - sum(prod(tensor.shape) for tensor in inputs.spec.tensors),
         trained_parameters=count_trained_parameters(update_spec, rank, freezes_lora_A=inputs.setting.freezes_lora_A),
-        slice_bytes=size_bytes,
-        remainder_bytes=remainder_bytes,
+        slice_bytes=_slice_bytes(inputs, rank),
+        remainder_bytes=_remainder_bytes(inputs, rank),
         replica_bytes=replica,
         patch_bytes=patch,
         update_bytes=update_bytes,

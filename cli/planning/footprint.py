@@ -161,7 +161,7 @@ def _footprint(spec: AdapterSpec, rank: int, base: BaseFacts, setting: StepSetti
     parts = OffloadedParts.of(setting.offload, is_private=setting.is_private or setting.trains_core)
     if parts == OffloadedParts() or not found.is_known:
         return found
-    values = count_lora_parameters(spec, rank)
+    values = spec.per_rank * rank
     on_host, copied = _offloaded_bytes(values, base, setting, parts)
     # The whole base model is loaded in main memory first. Later, a round's files hold the adapter a few times.
     needed = max(found.base_bytes, on_host + _ADAPTER_COPIES * FLOAT32_BYTES * values)
@@ -188,19 +188,14 @@ def trained_spec(spec: AdapterSpec, rank: int, setting: StepSetting) -> AdapterS
 def _count_frozen_parameters(spec: AdapterSpec, rank: int, setting: StepSetting, frozen_ranks: int) -> int:
     """Count the adapter's frozen parameters. A core matrix needs the frozen bases of all its directions."""
     if setting.extra_core_rank:
-        return count_lora_parameters(spec, setting.extra_core_rank) + len(spec.modules) * setting.extra_core_rank**2
-    return count_lora_parameters(spec, rank if setting.trained_parts is TrainedParts.CORE else frozen_ranks)
+        return spec.per_rank * setting.extra_core_rank + len(spec.modules) * setting.extra_core_rank**2
+    return spec.per_rank * (rank if setting.trained_parts is TrainedParts.CORE else frozen_ranks)
 
 
 def count_trained_parameters(spec: AdapterSpec, rank: int, *, freezes_lora_A: bool = False) -> int:
     """Count the parameters that have a gradient."""
     frozen = rank * sum(module.in_features for module in spec.modules) if freezes_lora_A else 0
     return count_parameters(spec, rank) - frozen
-
-
-def count_lora_parameters(spec: AdapterSpec, rank: int) -> int:
-    """Count the parameters in lora_A and lora_B."""
-    return rank * sum(module.out_features + module.in_features for module in spec.modules)
 
 
 def _base_bytes(base: BaseFacts, setting: StepSetting) -> int:

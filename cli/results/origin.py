@@ -333,15 +333,10 @@ def _groups(contributors: Sequence[Contributor]) -> tuple[Group, ...]:
 
 
 def _measured(summary: status_pb2.RoundSummary) -> RoundEvaluation:
-    federated = dict(summary.federated_metrics)
-    if not federated:
-        reported = {name for one in summary.evaluations for name in one.metrics}
-        known = {"accuracy": summary.accuracy, "eval_loss": summary.eval_loss}
-        federated = {name: value for name, value in known.items() if name in reported}
     levels = tuple(
         Level(level.lora_rank, level.clients, level.num_examples, dict(level.metrics)) for level in summary.rank_levels
     )
-    return RoundEvaluation(summary.round, federated, dict(summary.central_metrics), levels)
+    return RoundEvaluation(summary.round, dict(summary.federated_metrics), dict(summary.central_metrics), levels)
 
 
 def _answer_result(score: status_pb2.MainScore) -> AnswerResult:
