@@ -76,7 +76,7 @@ def is_present(path: str) -> bool:
 
 
 def _first_location(folder: Path, paths: Mapping[str, str]) -> Path | None:
-    """Return where a federation's folder was created. Up to release 0.9.0, only a missing authority shows a move."""
+    """Return where a federation's folder was created. Without a record, a missing authority shows a move."""
     with suppress(OSError):
         if (first := Path(os.fsdecode((folder / LOCATION_FILE).read_bytes()))).is_absolute():
             return first

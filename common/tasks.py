@@ -57,7 +57,6 @@ class TaskSpec:
     columns: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     minimized: tuple[str, ...] = ()  # metrics besides the loss of which less is better
     sends: str = ""  # what its evaluation sends besides losses and accuracies, in the words of the consent text
-    corrects_drift: bool = False  # no built-in task does by default; programs for 0.5.0 read this
 
     @property
     def has_head(self) -> bool:

@@ -199,11 +199,6 @@ class AdapterConfig(Section):
         """Whether the sites are asked for a basis sketch before round 1."""
         return self.core and self.bases == "data"
 
-    @property
-    def has_fine_remainder(self) -> bool:
-        """Whether `remainder` is "fine". Programs for 0.4.0 read this."""
-        return self.remainder == "fine"
-
     @model_validator(mode="before")
     @classmethod
     def _reject_unsupported_peft_options(cls, content: Any) -> Any:
@@ -260,8 +255,7 @@ class RoundsConfig(Section):
     skip_small_sites: bool = False
     """With `passes`, let a small site train in only some rounds, with the same passes and weightier updates, so that
     the rounds can be shorter. Every round selects three organizations and `min_clients` sites; with dropouts,
-    `quorum` decides. Under secure aggregation, it selects `min_organisations`, so that one dropout repeats the round,
-    and all workers need 0.8.0.
+    `quorum` decides. Under secure aggregation, it selects `min_organisations`, so that one dropout repeats the round.
     `raflora init` sets it for language models."""
     adapt_to_size: bool = False
     """With `passes`, let sites that have fewer than 768 records in all use drift correction in place of server
@@ -412,8 +406,7 @@ class AggregationConfig(MethodConfig):
     """How far each site moves the global adapter. `"balanced"`: with the root of its records, so that a small site's
     topic is learned too. `true`: with its records. `false`: more than that, since a large site has more weight and also
     takes more steps. It applies only with `training.optimizer = "muon"`, and not with `local_steps` or under the rule
-    for few records. `raflora init` writes `"balanced"` for a language model. A secure sum with a worker of 0.8.9 or
-    earlier uses a rule that this worker knows, with a warning."""
+    for few records. `raflora init` writes `"balanced"` for a language model."""
     masked: bool = False
     """Enable secure aggregation (SecAgg): the coordinator learns only sums of updates, never an individual update.
     Requires the method `raflora-factors` or `core`, and at least three organizations. `raflora init` enables it, unless
@@ -426,7 +419,7 @@ class AggregationConfig(MethodConfig):
     Without it, the coordinator reads each site's metrics and gets no class counts. `raflora init` sets it."""
     wide_cores: bool = False
     """In a secure sum with input moments, send the core matrices in 32 bits if the plan has more than 128 steps on a
-    site's records. 16 bits round them coarsely there. A sum with a worker of 0.6.0 or earlier keeps 16 bits.
+    site's records. 16 bits round them coarsely there.
     `raflora init` sets it where cores are merged by moments."""
     epsilon: float | None = Field(default=None, gt=0, le=100)
     """Make this a private federation, and propose this privacy budget to each site that joins. Sites then send noised
@@ -478,8 +471,7 @@ class TrainingConfig(Section):
     """LoRA dropout probability, applied to the input of `lora_A` during training. 0 disables dropout."""
     optimizer: Literal["adamw", "muon"] = "adamw"
     """Optimizer of the slices. `muon` also trains any core matrices, whatever `core_optimizer` says, with steps that
-    follow the scale of the base model's weights. `init` writes it for a language or vision-language model. Workers up
-    to 0.6.0 refuse it."""
+    follow the scale of the base model's weights. `init` writes it for a language or vision-language model."""
     core_optimizer: Literal["adamw", "muon"] = "adamw"
     """Optimizer of the core matrices that sites train with their slices (`adapter.core`). `raflora init` writes
     `muon`, unless it sets `optimizer`."""
@@ -489,13 +481,11 @@ class TrainingConfig(Section):
     freeze_token_layers: bool = False
     """Do not train the layers whose input depends on the token alone, since their update lists the round's words.
     `raflora init` sets it for models that read or write text, except in recipe 5: a language model's next layers list
-    as many names. Workers up to 0.7.0 still train these layers, so they get a warning, and are refused under secure
-    aggregation."""
+    as many names."""
     replay: bool = False
     """Also train a chat model on conversations that its base model writes at each site, so that it keeps its general
     knowledge. `raflora init` sets it for `causal-lm`. Turn it off for a model that will only ever do one task, or that
-    should answer every question differently. Rounds with a privacy budget, custom scripts and workers up to 0.9.0 do
-    without it."""
+    should answer every question differently. Rounds with a privacy budget and custom scripts do without it."""
 
 
 class RecoveryConfig(Section):

@@ -35,7 +35,6 @@ from raflora.common.recipe.rules import rate_below_head, rate_in_long_run
 from raflora.common.recipe.step_size import RoundFacts, core_divisor, planned_step
 from raflora.common.recipe.versions import LATEST, VERSIONS, WITH_ADAPTER_MUON, Recipe, name_for_sites, recipe_named
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
-from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.common.tasks import CAUSAL_LM, task_spec
@@ -59,6 +58,7 @@ from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import PartialSteps
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Planning, Recovery, Rules, StoppingRules, Timing
+from raflora.coordinator.migrate import OMITTED_OF_WARM_START, OMITTED_SETTINGS
 
 FORMAT = 1  # the manifest's format version; a coordinator rejects unknown versions
 _FROZEN_SECTIONS = ("model", "adapter", "rounds", "ranks", "aggregation", "training")
@@ -91,35 +91,6 @@ _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
     },
 }
 
-# Settings that older manifests lack. They are omitted at these values, so that an older federation keeps its digest.
-_OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
-    ("model", "prefer_chat"): False,
-    ("adapter", "download"): "slice",
-    ("adapter", "remainder"): "coarse",
-    ("adapter", "transfer"): "values",
-    ("adapter", "core"): False,
-    ("adapter", "core_merge"): "mean",
-    ("adapter", "bases"): "random",
-    ("adapter", "head"): "trained",
-    ("rounds", "passes"): None,
-    ("training", "optimizer"): "adamw",
-    ("training", "core_optimizer"): "adamw",
-    ("training", "drift_correction"): False,
-    ("training", "epoch_parts"): 1,
-    ("training", "freeze_token_layers"): False,
-    ("training", "replay"): False,
-    ("aggregation", "momentum"): 0.0,
-    ("aggregation", "masked"): False,
-    ("aggregation", "secure_reports"): False,
-    ("aggregation", "wide_cores"): False,
-    ("aggregation", "step_weights"): False,
-    ("aggregation", "epsilon"): None,
-    ("aggregation", "private_step"): "normalized",
-    ("aggregation", "min_organisations"): MIN_ORGANISATIONS,
-    ("aggregation", "max_change"): None,
-}
-
-_NEWER_WARM_START_FIELDS = ("chat_template", "is_reference")
 
 # For these settings, the manifest holds the initial value and the rules hold the current one.
 _MAY_CHANGE = {("rounds", "num_rounds"), ("rounds", "passes")}
@@ -136,7 +107,6 @@ class WarmStart:
     energy_lost: float  # the fraction that truncation to the global rank removed
     has_head: bool
     added_labels: tuple[str, ...] = ()
-    # The manifest omits these two when they are unset, so that an older federation keeps its digest.
     chat_template: str = ""  # the adapter's own, which replaces the base model's
     is_reference: bool = False  # it is DPO's reference
 
@@ -153,7 +123,7 @@ class WarmStart:
     @property
     def content(self) -> dict[str, Any]:
         """The fields that the manifest holds."""
-        return {key: value for key, value in asdict(self).items() if value or key not in _NEWER_WARM_START_FIELDS}
+        return {key: value for key, value in asdict(self).items() if value or key not in OMITTED_OF_WARM_START}
 
 
 @dataclass(frozen=True)
@@ -173,7 +143,7 @@ class Manifest:
     evaluation: EvaluationConfig = field(default_factory=EvaluationConfig)
     recovery: RecoveryConfig = field(default_factory=RecoveryConfig)
     warm_start: WarmStart | None = None
-    recipe_name: str = ""  # see `recipe_named`; empty if no part of the recipe is used, and in older manifests
+    recipe_name: str = ""  # see `recipe_named`; empty if no part of the recipe is used
 
     @classmethod
     def of(cls, config: CoordinatorConfig, spec: AdapterSpec, base_model_digest: str) -> Self:
@@ -746,9 +716,7 @@ def check_unchanged(manifest: Manifest, config: CoordinatorConfig) -> None:
     now = _frozen_settings(config)
     for section, settings in now.items():
         for key in {**before[section], **settings}:
-            value, found = (
-                side.get(key, _OMITTED_DEFAULTS.get((section, key))) for side in (settings, before[section])
-            )
+            value, found = (side.get(key, OMITTED_SETTINGS.get((section, key))) for side in (settings, before[section]))
             if found != value and section == "training" and key in ADJUSTABLE:
                 raise ConfigError(
                     f"{section}.{key}: {value!r}, but federation {manifest.federation!r} was initialized with "
@@ -806,6 +774,6 @@ def _frozen_settings(source: Manifest | CoordinatorConfig) -> dict[str, dict[str
         if name == "rounds" and settings["num_rounds"]:
             del settings["passes"]  # it has no effect
         frozen[name] = {
-            key: value for key, value in settings.items() if value != _OMITTED_DEFAULTS.get((name, key), ...)
+            key: value for key, value in settings.items() if value != OMITTED_SETTINGS.get((name, key), ...)
         }
     return frozen

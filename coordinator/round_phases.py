@@ -58,7 +58,7 @@ class TransferTimes:
 
 
 def phases_of(record: RoundRecord) -> dict[str, float]:
-    """Return the seconds of a round's measured phases, in order. Empty if an earlier release has aggregated it."""
+    """Return the seconds of a round's measured phases, in order. Empty if none were measured."""
     stored: dict[str, float] = json.loads(record.report_json).get("phase_seconds", {})
     if not stored:
         return {}

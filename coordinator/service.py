@@ -92,7 +92,7 @@ class Progress:
     total_steps: int = 0
     train_loss: float = 0.0  # 0: withheld
     waiting_seconds: float = 0.0  # spent waiting for a device that is shared with the site's other federations
-    is_advancing: bool = False  # since the report before; an earlier release shows that only by its step
+    is_advancing: bool = False  # since the report before; a new step shows that too
 
 
 @dataclass
@@ -193,6 +193,7 @@ class CoordinatorService:
     async def _start(self) -> None:
         try:
             await self._apply_rules()
+            await self.masked.check_stored_offers()
         finally:
             self.has_rules.set()
         await self.context.on_disk(self.blobs.settle, self.engine.state.required_blobs)

@@ -16,7 +16,7 @@ from gguf_servers import free_port
 from releases import release_of
 from tiny_models import tiny_llama
 
-VERSIONS = {"1ad632b9": "0.8.9", "25ba0b4c": "0.10.0", "8111cbf4": "0.11.0"}
+VERSIONS = {"1ad632b9": "0.8.9", "97220c3f": "0.9.0", "25ba0b4c": "0.10.0", "8111cbf4": "0.11.0"}
 COMMANDS = {
     "personalize": ("personalize", "a", "--format=json"),
     "predict": ("predict", "a", "a-test.jsonl", "--compare", "--max-new-tokens=4", "--format=json"),

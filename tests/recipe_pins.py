@@ -159,7 +159,7 @@ def _config(task, protection, spec, training):
 
 
 def _derived(manifest, plan):
-    members = [Member(str(n), str(n), 4, n, 1.0, b"", b"", knows_moments=True, has_moments=True) for n in _NUM_RECORDS]
+    members = [Member(str(n), str(n), 4, n, 1.0, b"", b"", has_moments=True) for n in _NUM_RECORDS]
     roster = training_roster(Attempt("", 2, 1), members, plan, 3, has_cores=bool(manifest.extra_core_rank))
     return [
         f"steps at the sites: {[plan_for_site(plan, count).muon_step for count in _NUM_RECORDS]}",

@@ -3,11 +3,11 @@
 Release 0.5.0 began a plain, a secure and a private classifier, 0.6.0 a plain and a secure language model, and 0.7.0 the
 same with recipe 5, which has planned rounds and no exchange. In those of 0.8.1, a small site also skips rounds.
 That of 0.8.6 has few records, so that its sites correct their drift. That of 0.8.7 has step weights in a secure sum.
-Those of 0.8.9 and 0.10.0 have all rules that their `init` writes.
+Those of 0.8.9, 0.9.0 and 0.10.0 have all rules that their `init` writes.
 `python tests/reference_runs.py MODE` has that release write tests/stored/reference-MODE.tar.gz. An archive holds the
 state folders of the coordinator and five sites at two stops: in the first exchange of head statistics or sketches, and
 in round 2 of 3. At both, four sites have answered and the fifth is at work. It also holds this file and its trainer as
-they were then, so that the release can still run them after today's names have changed.
+they were then, so that the release can finish them for tests/reference_outcomes.py.
 """
 
 import asyncio
@@ -91,10 +91,9 @@ _SKIPPING = _RECIPE_5 | {"rounds__skip_small_sites": True, "rounds__min_records"
 _FEW_RECORDS = _RECIPE_5 | {"rounds__adapt_to_size": True, "rounds__min_records": 256, "rounds__passes": 1}
 _STEP_WEIGHTS = _FEW_RECORDS | {"rounds__adapt_to_size": False, "aggregation__step_weights": True}
 _OF_0_8_9 = _SKIPPING | {"aggregation__step_weights": True}
-_OF_0_10_0 = _OF_0_8_9 | {
+_OF_0_9_0 = _OF_0_8_9 | {"aggregation__step_weights": "balanced", "rounds__max_passes": 2 / 3}
+_OF_0_10_0 = _OF_0_9_0 | {
     "aggregation__shrinkage": "sqrt-share",
-    "aggregation__step_weights": "balanced",
-    "rounds__max_passes": 2 / 3,
     "rounds__continue_schedule": True,
     "training__replay": True,
     "store__keep_rounds": 6,
@@ -117,6 +116,7 @@ MODES = {  # what `raflora init` chooses without secure aggregation, with it, an
     "recipe-5-step-weights-secure": _STEP_WEIGHTS | _SECURE,
     "recipe-5-0.8.9-skipping": _OF_0_8_9,
     "recipe-5-0.8.9-skipping-secure": _OF_0_8_9 | _SECURE,
+    "recipe-5-0.9.0-skipping-secure": _OF_0_9_0 | _SECURE | {"rounds__min_clients": 4},
     "recipe-5-0.10.0-skipping": _OF_0_10_0 | {"rounds__min_clients": 4},  # or no site could skip
     "recipe-5-0.10.0-few-records-secure": _FEW_RECORDS_OF_0_10_0 | _SECURE,
 }
@@ -136,6 +136,8 @@ def origin_of(mode):
     """Return the commit and the version of the release that began this federation."""
     if "0.10.0" in mode:
         return "25ba0b4c", "0.10.0"
+    if "0.9.0" in mode:
+        return "97220c3f", "0.9.0"
     if "0.8.9" in mode:
         return "1ad632b9", "0.8.9"
     if "step-weights" in mode:

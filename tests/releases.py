@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import re
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Mapping
@@ -18,10 +17,7 @@ from coordinators import to_toml
 from raflora.common.settings import TRAINERS_VARIABLE
 
 ROOT = Path(__file__).resolve().parents[1]
-# A program or a state folder of these works with every later release. After OLDER, they are 0.3.0 to 0.11.0.
-OLDER = ("11a0a0f", "019ea29")
-RELEASES = (*OLDER, "579c8173", "5e3dcfa3", "edd238b4", "4139465c", "72f3baf0", "eb6c3afd", "1ad632b9", "25ba0b4c")
-RELEASES += ("8111cbf4",)
+OLDEST = "8111cbf4"  # the commit of migrate.OLDEST_WORKER, the only earlier release that tests run
 _VERB_SECONDS = 120.0
 
 
@@ -45,11 +41,6 @@ class Release:
         others = {name: text for name, text in os.environ.items() if name != TRAINERS_VARIABLE}
         return {**others, "PYTHONPATH": f"{self.source}:{ROOT / 'tests/startup'}"}
 
-    def remove_unknown_settings(self, file: Path) -> None:
-        """Make a worker's settings, as today's joining writes them, readable for this release."""
-        known = re.findall(r"(?m)^    (\w+):", (self.source / "worker/config.py").read_text())
-        file.write_text(re.sub(r"(?m)^(\w+) = .*\n", lambda line: line[0] * (line[1] in known), file.read_text()))
-
     def run(self, *arguments: str) -> str:
         """What a verb that ends by itself printed; it must succeed."""
         command = self.command(*arguments)
@@ -63,8 +54,8 @@ class Release:
 TODAY = Release(ROOT, "raflora.cli.main")
 
 
-def release_of(revision: str, folder: Path, version: str = "0.1.0") -> Release:
-    """The release of that commit. It tells this version, which by default is older than any of today."""
+def release_of(revision: str, folder: Path, version: str) -> Release:
+    """The release of that commit. It tells this version."""
     packed = subprocess.run(["git", "archive", revision], cwd=ROOT, capture_output=True, check=False)
     if packed.returncode:
         pytest.skip(f"{revision} is not in this clone")

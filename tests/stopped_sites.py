@@ -11,7 +11,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from contextlib import chdir
+from contextlib import chdir, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -52,15 +52,15 @@ def _begin(release, mode, start):
         joining = f"--join={name}.token", f"--data={data}", "--model=model", "--rank=2", "--yes"
         joining += ("--epsilon=8",) * ((mode, name) == ("plain", "b"))
         worker = start("worker", *joining, *(f"--set={each}" for each in _OWN_SETTINGS))
-        _await_log(worker, event="joined")
+        await_log(worker, event="joined")
         worker.terminate()
         worker.wait()
     _prolong_certificates()
     workers = [start("worker", f"--config={name}.toml") for name in SITES[mode]]
-    _await_log(workers[0], event="submitted", round=STOPPED_ROUND, task="train")
+    await_log(workers[0], event="submitted", round=STOPPED_ROUND, task="train")
 
 
-def _await_log(process, **fields):
+def await_log(process, **fields):
     for line in process.stdout:
         print(line, end="")
         if line.startswith("{") and fields.items() <= json.loads(line).items():
@@ -79,27 +79,33 @@ def _prolong_certificates():
             file.write_bytes(lasting.public_bytes(serialization.Encoding.PEM))
 
 
-def _record(revision, mode):
+@contextmanager
+def until_power_cut(release):
+    """Yield a function that starts a command of the release. Kill them all at the end."""
     processes = []
 
     def start(*arguments):
         output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-        processes.append(subprocess.Popen(release.command(*arguments), env=environment, process_group=0, **output))
+        command = release.command(*arguments)
+        processes.append(subprocess.Popen(command, env=release.environment, process_group=0, **output))
         return processes[-1]
 
+    try:
+        yield start
+    finally:
+        for process in processes:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+                process.wait()
+
+
+def _record(revision, mode):
     with tempfile.TemporaryDirectory() as temporary:
         release = release_of(revision, Path(temporary, "release"), VERSIONS[revision])
-        environment = release.environment
         folder = Path(temporary, "stopped")
         folder.mkdir()
-        try:
-            with chdir(folder):
-                _begin(release, mode, start)
-        finally:
-            for process in processes:
-                if process.poll() is None:
-                    os.killpg(process.pid, signal.SIGKILL)
-                    process.wait()
+        with chdir(folder), until_power_cut(release) as start:
+            _begin(release, mode, start)
         pack(folder, name_of(revision, mode))
 
 

@@ -281,7 +281,7 @@ class DataConfig(Section):
     documents: bool | None = None
     """Read plain text as documents: a text longer than `max_length` becomes several examples, and a .txt or .md file
     is one record. Otherwise a text is truncated, and each line of a file is a record. Joining sets it for plain text.
-    Unset: true only for folders of .txt and .md files, unless the site joined with 0.6.0 or earlier."""
+    Unset: true only for folders of .txt and .md files, unless the site has already read them by line."""
     packing: bool = False
     """Use sequence packing for language models: put several examples into one sequence of up to `max_length` tokens."""
     batch_by_length: bool = False

@@ -1,7 +1,7 @@
 """Append-only logs of JSON lines in which each entry holds the SHA-256 of what precedes it, and may be signed.
 
 `previous` covers the bytes from the start of the preceding chained entry, or of the file. A line that a crash has torn
-and the unchained entries of an earlier release are therefore sealed by the next entry. A signed entry carries its
+and unchained entries are therefore sealed by the next entry. A signed entry carries its
 certificate whenever that changes.
 """
 

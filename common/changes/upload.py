@@ -49,7 +49,7 @@ class CarriedError:
     content: Content
     earlier: Replica  # from which that round started
     current: Replica
-    is_rotated: bool = True  # release 0.7.0 stores an error without the rotation
+    is_rotated: bool = True  # its rows are stored like those of a change
 
 
 @dataclass(frozen=True)

@@ -166,7 +166,7 @@ class RemainderLayout(TensorFile):
     @property
     def is_fine(self) -> bool:
         """Whether a row has two parts."""
-        return self.precision in ("fine", True)  # programs for 0.4.0 pass `is_fine` in this position
+        return self.precision == "fine"
 
     @cached_property
     def shapes(self) -> Mapping[str, tuple[int, ...]]:

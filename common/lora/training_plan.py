@@ -1,23 +1,13 @@
 """The hyperparameters of one round of local training, set by the coordinator and applied by the trainer."""
 
-from dataclasses import dataclass, field, fields
-from typing import Any
+from dataclasses import dataclass
 
 from raflora.common.recipe.versions import Recipe, recipe_named
 
 
-def _since(release: str, default: object) -> Any:
-    """Mark a field with the first release that has it. Its default must be what earlier releases do, and be falsy."""
-    return field(default=default, metadata={"since": _numbers(release)})
-
-
-def _numbers(release: str) -> tuple[int, ...]:
-    return tuple(map(int, release.split(".")))
-
-
 @dataclass(frozen=True)
 class TrainingPlan:
-    """The hyperparameters of a round. The fields mirror raflora.v1.TrainingPlan."""
+    """The hyperparameters of a round. The fields mirror raflora.v1.TrainingPlan, so a new one has a falsy default."""
 
     learning_rate: float
     local_steps: int  # 0: use local_epochs
@@ -30,35 +20,35 @@ class TrainingPlan:
     freezes_lora_A: bool = False  # only lora_B is trained; lora_A is returned unchanged, bit for bit
     lora_dropout: float = 0.0
     # The head is computed in closed form: modules_to_save are not trained.
-    freezes_head: bool = _since("0.4.0", False)
+    freezes_head: bool = False
     # Muon's step size for the core matrices trained with a slice (step_size.py); 0: AdamW trains them.
-    muon_step: float = _since("0.4.0", 0.0)
+    muon_step: float = 0.0
     # The factor by which label skew, many layers or many rounds have lowered learning_rate; 0: none.
-    skew_factor: float = _since("0.4.0", 0.0)
+    skew_factor: float = 0.0
     # Muon's steps follow the global adapter's last change (drift.py).
-    corrects_drift: bool = _since("0.4.0", False)
+    corrects_drift: bool = False
     # See `name_for_sites`.
-    recipe_name: str = _since("0.5.0", "")
+    recipe_name: str = ""
     # A site that sends input moments whitens Muon's steps; no step weights apply.
-    uses_moments: bool = _since("0.6.0", False)
+    uses_moments: bool = False
     # The number of rounds that share an epoch (epoch_parts.py); 0: a round has all examples.
-    epoch_parts: int = _since("0.6.0", 0)
+    epoch_parts: int = 0
     # The number of this round's part, counted over all epochs.
-    part_number: int = _since("0.6.0", 0)
+    part_number: int = 0
     # Cores are weighted by records alone, even without `uses_moments`.
-    omits_step_weights: bool = _since("0.6.0", False)
+    omits_step_weights: bool = False
     # Muon trains the slice and any core matrices (adapter_steps.py), and `muon_step` is 0.
-    uses_adapter_muon: bool = _since("0.7.0", False)
+    uses_adapter_muon: bool = False
     # The layers whose input depends on the token alone are returned unchanged (trainer/model/token_layers.py).
-    freezes_token_layers: bool = _since("0.8.0", False)
+    freezes_token_layers: bool = False
     # Small sites train in only some rounds, and then have more weight (skipping.py).
-    skips_rounds: bool = _since("0.8.0", False)
+    skips_rounds: bool = False
     # An update's weight falls with the root of its steps (update_weight.py).
-    has_step_weights: bool = _since("0.8.7", False)
+    has_step_weights: bool = False
     # With step weights, a site counts by the root of its examples (update_weight.py).
-    balances_sites: bool = _since("0.9.0", False)
+    balances_sites: bool = False
     # A chat model also trains on its base model's own conversations (trainer/replay/).
-    uses_replay: bool = _since("0.10.0", False)
+    uses_replay: bool = False
 
     @property
     def has_parts(self) -> bool:
@@ -69,13 +59,3 @@ class TrainingPlan:
     def recipe(self) -> Recipe:
         """The numbers of the federation's training recipe."""
         return recipe_named(self.recipe_name)
-
-    @property
-    def training(self) -> "TrainingPlan":
-        """The plan itself, for programs that read `plan.training.batch_size` as in earlier releases."""
-        return self
-
-
-def fields_after(release: str) -> frozenset[str]:
-    """Return the names of the plan's fields that this release lacks."""
-    return frozenset(each.name for each in fields(TrainingPlan) if each.metadata.get("since", ()) > _numbers(release))

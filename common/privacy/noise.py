@@ -85,7 +85,7 @@ def noise_part(members: Sequence[Member], member: Member) -> float:
 
     Every member adds at least its `_promised` variance. One that shares the noise adds what the least generous of the
     honest members leave missing, so members without a budget, or with a larger one, never weaken its guarantee.
-    No member relies on another's MIN_PART, which workers of earlier releases do not add.
+    No member relies on another's MIN_PART.
     """
     if not member.shares_noise or (member.needs_confirmation and not all(each.confirms for each in members)):
         return member.noise**2

@@ -17,19 +17,17 @@ FIELD_F1 = "field_f1"
 VALID_JSON = "valid_json"
 STOPPED = "stopped_answers"
 _SCORES = (EXACT_MATCH, FIELD_F1, ROUGE_L)
-_RECORDS = "records"
+RECORDS = "records"
 _BASELINE = "baseline"
 _TIMES = ("before", "after")
-# Release 0.7.0 sends and stores these places. There, each record has only one of the three scores.
-_LEGACY_PLACES = (
-    *((metric, _RECORDS) for metric in _SCORES),
+# EXACT_MATCH counts all records, FIELD_F1 those with fields, and ROUGE_L those whose site has chosen it.
+PLACES = (
+    *((metric, RECORDS) for metric in _SCORES),
     *((metric, time) for metric in (*_SCORES, VALID_JSON, STOPPED) for time in _TIMES),
     *((metric, f"{time} squared") for metric in (FIELD_F1, ROUGE_L) for time in _TIMES),
+    *((metric, _BASELINE) for metric in _SCORES),
 )
-# EXACT_MATCH counts all records, FIELD_F1 those with fields, and ROUGE_L those whose site has chosen it.
-_PLACES = (*_LEGACY_PLACES, *((metric, _BASELINE) for metric in _SCORES))
-LEGACY_SIZE = len(_LEGACY_PLACES)
-SIZE = len(_PLACES)
+SIZE = len(PLACES)
 SENSITIVITY = sqrt(10)  # without fields and squares, a record moves at most 10 places by at most 1
 _BASELINE_UNITS = {EXACT_MATCH: 1, FIELD_F1: 1, ROUGE_L: 2}  # a record is in two terms of ROUGE-L's noised baseline
 _Z = 1.96
@@ -81,31 +79,22 @@ def vector_of(
     """Add up the records. `baselines` has the summed scores of a constant answer, by metric."""
     totals = defaultdict(float, {(name, _BASELINE): total / _BASELINE_UNITS[name] for name, total in baselines.items()})
     for record in records:
-        totals[EXACT_MATCH, _RECORDS] += 1
-        totals[FIELD_F1, _RECORDS] += record.has_fields
-        totals[ROUGE_L, _RECORDS] += record.metric == ROUGE_L
+        totals[EXACT_MATCH, RECORDS] += 1
+        totals[FIELD_F1, RECORDS] += record.has_fields
+        totals[ROUGE_L, RECORDS] += record.metric == ROUGE_L
         for metric in [EXACT_MATCH, ROUGE_L, STOPPED] + [FIELD_F1, VALID_JSON] * record.has_fields:
             for time, grade in zip(_TIMES, (record.before, record.after), strict=True):
                 value = getattr(grade, metric)
                 totals[metric, time] += value
                 totals[metric, f"{time} squared"] += value**2 if with_squares else 0.0
-    return tuple(totals[place] for place in _PLACES)
-
-
-def legacy_vector(values: Sequence[float], metric: str) -> tuple[float, ...]:
-    """Return the sums as a coordinator of release 0.7.0 reads them, with all records under this metric."""
-    totals = dict(zip(_PLACES, values, strict=True))
-    totals[metric, _RECORDS] = totals[EXACT_MATCH, _RECORDS]
-    return tuple(totals[place] if place[0] in (metric, STOPPED) else 0.0 for place in _LEGACY_PLACES)
+    return tuple(totals[place] for place in PLACES)
 
 
 def with_earlier_baselines(values: Sequence[float], earlier: Sequence[float]) -> tuple[float, ...]:
     """If the records have become fewer, keep the mean baselines, whose change would show the missing references."""
-    if len(values) != SIZE:
-        return tuple(values)
-    now, before = (dict(zip(_PLACES, each, strict=True)) for each in (values, earlier))
+    now, before = (dict(zip(PLACES, each, strict=True)) for each in (values, earlier))
     for metric in _SCORES:
-        count = (FIELD_F1 if metric == FIELD_F1 else EXACT_MATCH), _RECORDS
+        count = (FIELD_F1 if metric == FIELD_F1 else EXACT_MATCH), RECORDS
         if now[count] < before[count]:
             now[metric, _BASELINE] = before[metric, _BASELINE] * now[count] / before[count]
     return tuple(now.values())
@@ -113,9 +102,12 @@ def with_earlier_baselines(values: Sequence[float], earlier: Sequence[float]) ->
 
 def scores_from(values: Sequence[float], noise_variance: float | None = None, headline: str = "") -> list[AnswerScore]:
     """Return the metrics that have records. The first is `headline`, or else the one that the sites have chosen."""
-    is_legacy = len(values) == LEGACY_SIZE
-    totals = dict(zip(_LEGACY_PLACES if is_legacy else _PLACES, values, strict=True))
-    counts = _legacy_counts(totals) if is_legacy else _counts(totals, headline, is_noised=noise_variance is not None)
+    totals = dict(zip(PLACES, values, strict=True))
+    return scores_of(totals, _counts(totals, headline, is_noised=noise_variance is not None), noise_variance)
+
+
+def scores_of(totals: _Totals, counts: Mapping[str, float], noise_variance: float | None) -> list[AnswerScore]:
+    """Return the scores of the metrics that have records, given the number of each one's."""
     fewest = max(0.5, _NOISE_MARGIN * sqrt(noise_variance or 0.0))
     found = [_score(totals, metric, count, noise_variance) for metric, count in counts.items() if count > fewest]
     return found if found and found[0].metric in _SCORES else []
@@ -123,18 +115,13 @@ def scores_from(values: Sequence[float], noise_variance: float | None = None, he
 
 def _counts(totals: _Totals, headline: str, *, is_noised: bool) -> dict[str, float]:
     """Return the number of records of each metric that is shown."""
-    count = totals[EXACT_MATCH, _RECORDS]
-    num_free_texts = totals[ROUGE_L, _RECORDS]
+    count = totals[EXACT_MATCH, RECORDS]
+    num_free_texts = totals[ROUGE_L, RECORDS]
     names = [headline or headline_metric(num_free_texts=num_free_texts, num_records=count), EXACT_MATCH]
     if num_free_texts and not is_noised:
         names.append(ROUGE_L)
-    num_forms = 0.0 if is_noised else totals[FIELD_F1, _RECORDS]
+    num_forms = 0.0 if is_noised else totals[FIELD_F1, RECORDS]
     return dict.fromkeys(names, count) | {FIELD_F1: num_forms, VALID_JSON: num_forms, STOPPED: count}
-
-
-def _legacy_counts(totals: _Totals) -> dict[str, float]:
-    counts = {name: totals[name, _RECORDS] for name in sorted(_SCORES, key=lambda name: -totals[name, _RECORDS])}
-    return counts | {VALID_JSON: counts[FIELD_F1], STOPPED: sum(counts.values())}
 
 
 def _score(totals: _Totals, metric: str, count: float, noise: float | None) -> AnswerScore:

@@ -89,7 +89,7 @@ class ClassCounts:
 
 
 def explain_status(status: str) -> str:
-    """Describe a CountsStatus. A worker of an earlier release sends none."""
+    """Describe a CountsStatus. It is empty if the worker has sent none."""
     return _EXPLANATIONS.get(status, "not reported by this worker's version")
 
 

@@ -35,8 +35,7 @@ _MAX_PARTS_CHARACTERS = 64
 _OPTIONS = {"do_image_splitting", "image_seq_len", "max_pixels", "min_pixels", "size", "max_image_size"}
 _EDGES = {"shortest_edge", "longest_edge"}
 _MAX_OPTIONS_CHARACTERS = 256
-# Earlier releases lack these.
-_NEWER_FIELDS = {"processor_options": "", "enable_thinking": False, "has_options": False, "prompt_parts": ""}
+_OPTIONAL = {"processor_options": "", "enable_thinking": False, "has_options": False, "prompt_parts": ""}
 _DATE = re.compile(r"([0-9]{2} \w{3,9} [0-9]{4})?")
 
 
@@ -99,7 +98,7 @@ def with_system_message(message: str, text: str) -> str:
 def preprocessing_from(source: Any) -> Preprocessing:
     """Build the record from a mapping or a protobuf message with its fields."""
     if isinstance(source, Mapping):
-        source = {**_NEWER_FIELDS, **source}
+        source = {**_OPTIONAL, **source}
     read = source.__getitem__ if isinstance(source, Mapping) else lambda name: getattr(source, name)
     values = {field.name: read(field.name) for field in fields(Preprocessing)}
     return Preprocessing(**{**values, "image_range": tuple(values["image_range"])})

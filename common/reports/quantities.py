@@ -43,17 +43,12 @@ class Quantity:
     is_sensitive: bool = True  # with secure aggregation, it is summed securely or not at all
     is_fixed: bool = False  # some of it is the same for every adapter, so secure sums of it keep their members
     size: int = 0  # the number of its values, which come with each evaluation; 0: it has a format of its own
-    legacy_sizes: tuple[int, ...] = ()  # in which workers of earlier releases send it
     bound: float = 0.0  # each value lies between 0 and this, times the number of evaluated records
     protections: Collection[Protection] = (Protection.PLAIN, Protection.SECURE)  # of the federations that have it
     clip: float = 1.0  # in a private federation, the largest length of one record's or person's values
     is_uploaded: bool = False  # it comes from the training records, and is sent and protected like an update
     is_requested: bool = False  # it comes only in a round of its own
     counts_test_records: bool = True  # otherwise `bound` holds whatever their number
-
-    def has_size(self, size: int) -> bool:
-        """Return whether any release sends this many values."""
-        return size == self.size or size in self.legacy_sizes
 
     @property
     def title(self) -> str:
@@ -72,7 +67,7 @@ class Quantity:
         noised = "sent only as noised sums" if Protection.PRIVATE in self.protections else "never sent"
         return (
             f"{self.switch} With `privacy`, {noised}. Unset: true, unless {others}this worker has already joined "
-            "without this offer, for example under an earlier release."
+            "without this offer."
         )
 
 
@@ -163,7 +158,6 @@ ANSWER_SUMS = Quantity(
     targets=(Target.TEXT,),
     is_fixed=True,
     size=answer_scores.SIZE,
-    legacy_sizes=(answer_scores.LEGACY_SIZE,),
     bound=1.0,
     protections=tuple(Protection),
     clip=answer_scores.SENSITIVITY,
@@ -229,7 +223,7 @@ def checked_sums(sums: Mapping[str, Sequence[float]], num_examples: int, wanted:
         if name not in wanted or not (quantity := QUANTITIES[name]).size:
             raise InvalidRequest(f"sums: {name[:63]!r} is not among those that this federation adds up")
         most = quantity.bound * (num_examples if quantity.counts_test_records else 1)
-        if not quantity.has_size(len(values)) or not all(0 <= value <= most for value in values):
+        if len(values) != quantity.size or not all(0 <= value <= most for value in values):
             raise InvalidRequest(f"{quantity.title}: {len(values)} values; expected {quantity.size} from 0 to {most:g}")
     return {name: tuple(values) for name, values in sums.items()}
 
@@ -239,7 +233,7 @@ def from_noised_sum(quantity: Quantity, values: Sequence[float]) -> Sums:
 
     `values` are in units of `quantity.clip`, and end with that variance. Raises InvalidRequest if they do not fit.
     """
-    if not quantity.has_size(len(values) - 1) or values[-1] < 0:
+    if len(values) != quantity.size + 1 or values[-1] < 0:
         raise InvalidRequest(f"{quantity.title}: {len(values)} values; expected {quantity.size} and a variance")
     return {
         quantity.name: tuple(value * quantity.clip for value in values[:-1]),

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any
 
-from raflora.common.errors import InvalidRequest
+from raflora.common.errors import InvalidRequest, ProtocolTooOld
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.secure_aggregation.crypto import KEY_BYTES, SEAL_BYTES
 from raflora.common.secure_aggregation.roster import Member, Roster
 from raflora.common.secure_aggregation.shamir import SHARE_BYTES
@@ -28,8 +29,8 @@ _OFFERED = {
     "certificate": str,
     "signature": str,
 }
-_FLAGS = ("has_cores", "has_loss")  # written only if false, because earlier releases reject them
-# Marks at the end of an offer's plan, which is signed, and where earlier releases ignore them.
+_FLAGS = ("has_cores", "has_loss")  # written only if false
+# Marks at the end of an offer's plan, which is signed.
 KNOWS_MOMENTS = " knows moments"
 HAS_MOMENTS = " has moments"
 KNOWS_WIDE_CORES = " knows wide cores"
@@ -135,6 +136,19 @@ def read_offer(content: bytes, whose: str) -> Offer:
         shares_noise=shares_noise and bool(noise),
         **flags,
     )
+
+
+def check_marks(offer: Offer, plan: TrainingPlan, whose: str) -> None:
+    """Raise ProtocolTooOld unless the offer for a training round promises the weights that this plan asks for."""
+    asked = {
+        KNOWS_MOMENTS: plan.uses_moments or plan.omits_step_weights,
+        HAS_STEP_WEIGHTS: plan.has_step_weights,
+        BALANCES_SITES: plan.balances_sites,
+    }
+    if lacking := [mark for mark, is_asked in asked.items() if is_asked and mark not in offer.plan]:
+        raise ProtocolTooOld(
+            f"{whose}: its keys lack the mark {lacking[0]!r}, which this sum needs; upgrade the worker"
+        )
 
 
 def read_shares(content: bytes, roster: Roster, member: Member) -> Shares:

@@ -69,17 +69,14 @@ class Member:
     has_cores: bool = True  # False: it left the federation's core matrices at zero, as a site with DP-SGD does
     noise: float = 0.0  # in a noised sum, the noise multiplier that its privacy budget requires
     shares_noise: bool = False  # it adds only a part of that noise, and relies on the others for the rest
-    has_loss: bool = True  # False: it withholds its training loss, and its federation's workers say so
+    has_loss: bool = True  # False: it withholds its training loss
     confirms: bool = False  # it promises the consistency round, which a sum has if all its members do
     needs_confirmation: bool = False  # it shares its noise only in such a sum
     key_digest: str = ""  # of its certificate
-    knows_moments: bool = False  # it can weight its cores by input moments or by records alone, which 0.5.0 cannot
     has_moments: bool = False  # it has its own, and does not stand in with the identity
     knows_wide_cores: bool = False  # it can send its cores in 32-bit words, and the federation allows that
-    knows_token_layers: bool = False  # it leaves them out if the sum would not hide them, which 0.7.0 cannot
+    knows_token_layers: bool = False  # it leaves them out if the sum would not hide them, which a custom script cannot
     freezes_token_layers: bool = False  # it has not trained them
-    has_step_weights: bool = False  # its plan has them, and it can apply them, which 0.8.6 cannot
-    balances_sites: bool = False  # likewise, which 0.8.9 cannot
 
 
 def threshold_of(members: int) -> int:
@@ -204,9 +201,7 @@ class Roster:
         """Whether the cores are summed with input moments. If some members have none, the rest must hide each other."""
         trained = {name: weight for name, weight in self.core_weights.items() if weight}
         own = {name: weight for name, weight in trained.items() if self.member(name).has_moments}
-        if not own or not all(member.knows_moments for member in self.members):
-            return False
-        return own == trained or self._hides_after_dropouts(own)
+        return bool(own) and (own == trained or self._hides_after_dropouts(own))
 
     @cached_property
     def sums_loss(self) -> bool:

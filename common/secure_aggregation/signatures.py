@@ -12,11 +12,8 @@ from dataclasses import replace
 from raflora.common.auth.certificates import Certificate, check_dates, check_issued, check_signed, sign_content
 from raflora.common.errors import InvalidRequest, NotAuthenticated
 from raflora.common.secure_aggregation.messages import (
-    BALANCES_SITES,
     FREEZES_TOKEN_LAYERS,
     HAS_MOMENTS,
-    HAS_STEP_WEIGHTS,
-    KNOWS_MOMENTS,
     KNOWS_TOKEN_LAYERS,
     KNOWS_WIDE_CORES,
     Offer,
@@ -72,13 +69,10 @@ def member_of(offer: Offer, client_id: str, rank: int, signer: Certificate | Non
         confirms=offer.confirms,
         needs_confirmation=offer.needs_confirmation,
         key_digest="" if signer is None else signer.key_digest,
-        knows_moments=KNOWS_MOMENTS in offer.plan,
         has_moments=HAS_MOMENTS in offer.plan,
         knows_wide_cores=KNOWS_WIDE_CORES in offer.plan,
         knows_token_layers=KNOWS_TOKEN_LAYERS in offer.plan,
         freezes_token_layers=FREEZES_TOKEN_LAYERS in offer.plan,
-        has_step_weights=HAS_STEP_WEIGHTS in offer.plan,
-        balances_sites=BALANCES_SITES in offer.plan,
     )
 
 

@@ -24,18 +24,12 @@ def training_roster(
     attempt: Attempt, members: Sequence[Member], plan: TrainingPlan, min_organisations: int, *, has_cores: bool
 ) -> Roster:
     """Return the roster. `has_cores` says whether the federation trains core matrices with the slices."""
-    if not all(member.has_step_weights for member in members):  # 0.8.6 must derive the same roster
-        plan = replace(plan, has_step_weights=False)
-    if not all(member.balances_sites for member in members):  # and so must 0.8.9
-        plan = replace(plan, balances_sites=False)
     weights = [update_weight(plan, member.num_examples) for member in members]
     steps = [steps_in(plan, each.examples) for each in weights]
     members = [replace(member, num_examples=each.weight) for member, each in zip(members, weights, strict=True)]
     roster = Roster(attempt, tuple(members), _limit(plan, max(steps)), min_organisations)
     if not has_cores:
         return roster
-    if not all(member.knows_moments for member in members):  # 0.5.0 must derive the same roster
-        plan = replace(plan, uses_moments=False, omits_step_weights=False)
     limit = _core_limit(plan, max(steps))
     roster = replace(
         roster,

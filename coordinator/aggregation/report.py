@@ -44,9 +44,9 @@ class RoundReport:
     energy: float  # sum of squared singular values over all modules
     energy_lost: float  # the fraction of the aggregated update's energy removed by truncation to the global rank
     norm: float  # the square root of the energy, which is the Frobenius norm over all modules
-    # The algorithms and accuracy of the decompositions. Older journals lack this field and get the default.
+    # The algorithms and accuracy of the decompositions.
     certificate: RoundCertificate = NO_ROUND_CERTIFICATE
-    clipping: Clipping = NO_CLIPPING  # also missing from older journals
+    clipping: Clipping = NO_CLIPPING
     lacks_cores: bool = False  # as in MaskedSum
     lacks_moments: bool = False  # the federation merges cores by input moments, but this round took their mean
     updates_without_moments: int = 0  # in a federation that asks for them
@@ -54,14 +54,7 @@ class RoundReport:
 
     def to_json(self) -> dict[str, Any]:
         """Convert the report to plain numbers, lists and dicts."""
-        content = asdict(self)
-        for name in ("clipped_share", "factor_paces"):  # earlier releases reject these fields
-            if not content["clipping"][name]:
-                del content["clipping"][name]
-        for name in ("lacks_cores", "lacks_moments", "updates_without_moments", "has_coarse_sum"):
-            if not content[name]:
-                del content[name]
-        return content
+        return asdict(self)
 
     @classmethod
     def from_json(cls, content: Mapping[str, Any]) -> "RoundReport":

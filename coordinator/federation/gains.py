@@ -20,7 +20,7 @@ class Gain:
     home: float
     give_or_take: float  # half-width of the 95% confidence interval of `difference`
     kept: str  # one of KEPT: the adapter that the site keeps
-    metric_name: str = ""  # one of GAIN_METRICS; empty from an earlier release, which measures accuracy
+    metric_name: str = ""  # one of GAIN_METRICS; empty: accuracy
     further: Mapping[str, float] = field(default_factory=dict)  # some of FURTHER_GAIN_FIGURES
 
     @property

@@ -42,8 +42,8 @@ class EvaluationClosed:
     copies: tuple[str, ...] = ()  # the clients that evaluated on the same records as another
     sums: Sums = field(default_factory=dict)
     secure: SecureSum | None = None
-    # An earlier evaluation had other clients, so `best_after` compares the two sets. Releases up to 0.6.0 did not, and
-    # a replay of their journals must choose the adapters that they kept.
+    # An earlier evaluation had other clients, so `best_after` compares the two sets. It is journaled, so that a
+    # replay chooses the adapters that were kept.
     has_other_sites: bool = False
     has_new_records: bool = False  # a client's test records differ from those of its evaluation before
 
@@ -56,8 +56,6 @@ class EvaluationClosed:
         clear = _weighted_scores(state) if state.is_scoring else [result.sums for result in _readable(state, copies)]
         clear += [Knowledge.of(result.sums).sums for one, result in _evaluated(state) if _is_copy(one, result, copies)]
         sums = add_sums(_in_one_format([*clear, *(total.sums for total in totals)]))
-        if secure and state.is_scoring and any(_score_size(total.sums) != _score_size(sums) for total in totals):
-            secure = replace(secure, counted=())
         pooled = pooled_in(state, copies, totals)
         return cls(now, pooled, copies, sums, secure, _has_other_sites(state), _has_new_records(state))
 
@@ -167,7 +165,7 @@ def _weighted_scores(state: State) -> list[Sums]:
 
 
 def _in_one_format(parts: Sequence[Sums]) -> list[Sums]:
-    """Leave out the answer scores of release 0.7.0 if there are others, since the two measure different things."""
+    """Leave out stored answer scores without baselines if others have them, since they count other records."""
     size = max(map(_score_size, parts), default=0)
     return [part for part in parts if _score_size(part) in (0, size)]
 

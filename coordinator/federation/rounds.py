@@ -55,7 +55,7 @@ class Update:
     metrics: Mapping[str, float] = field(default_factory=dict)
     training_seconds: float = 0.0
     partial: PartialSteps | None = None  # None: the client took all steps
-    # None: no site skips rounds, or an earlier release multiplied `num_examples` by this number instead.
+    # None: no site skips rounds, or `num_examples` includes this factor (`migrate.own_examples`).
     rounds_covered: float | None = None
 
     @property
@@ -85,7 +85,7 @@ class Evaluation:
 
     @property
     def records(self) -> tuple[int, int]:
-        """What identifies the client's test records. Workers up to release 0.7.0 tell only their number."""
+        """What identifies the client's test records."""
         return self.test_version or 0, self.num_examples
 
 
@@ -211,7 +211,7 @@ class OpenRound:
     deadline_at: float
     assignments: tuple[Assignment, ...]  # ordered by client id
     is_extended: bool = False
-    num_rounds: int = 0  # at opening, for the learning rate schedule; 0 (older journals): the initial value
+    num_rounds: int = 0  # at opening, for the learning rate schedule; 0: the initial value
     training: Training | None = None  # at opening; None: the settings in the manifest
     quantity: str = ""  # as in RoundOpened
     change_bounds: tuple[float, ...] = ()  # see ReplicaRecord

@@ -232,7 +232,7 @@ def _knowledge_of(best: Best | None, stopping: StoppingRules, earlier: Sequence[
 def _has_other_records(
     record: RoundRecord, best: Best, stopping: StoppingRules, earlier: Sequence[RoundRecord | None]
 ) -> bool:
-    """Only a journaled change counts, so that a replay chooses the adapters that an earlier release has kept."""
+    """Only a journaled change counts, so that a replay chooses the adapters that were kept."""
     records = {each.number: each for each in (*earlier, record) if each is not None}
     if best.round not in records or not any(each.has_new_records for each in records.values()):
         return False

@@ -7,7 +7,7 @@ from raflora.common.recipe.round_plan import blocks_per_part
 from raflora.common.recipe.skipping import is_due, rounds_per_update
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.coordinator.federation.ranks import shared_rank
-from raflora.coordinator.federation.rounds import Contribution, RoundRecord
+from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Client, Profile, Rules, State
 
@@ -80,14 +80,6 @@ def skipped_in(state: State, number: int) -> set[str]:
     """Return the clients that skipped a published round as planned."""
     *earlier, record = (state.history[each - 1] for each in sorted(state.lineage_of(number)))
     return _skipped(state, record, sum(each.training.local_epochs for each in earlier if each.training))
-
-
-def own_examples(state: State, record: RoundRecord, contribution: Contribution) -> int:
-    """Return an update's examples without the factor for skipped rounds, which earlier releases stored with them."""
-    update = contribution.update
-    if update.rounds_covered is not None:
-        return update.num_examples
-    return round(update.num_examples / rounds_covered(state, record.training, contribution.client_id))
 
 
 def _skipped(state: State, record: RoundRecord, work_done: float) -> set[str]:

@@ -90,7 +90,7 @@ class StoppingRules:
     is_central: bool = False  # use the evaluators' metrics instead of the clients' example-weighted mean
     min_delta: float = 0.0  # an improvement must exceed this margin
     patience: int = 0  # evaluations without an improvement before stopping; 0: never stop early
-    tie_metric: str = ""  # breaks ties, lower is better; empty (as in older journals): the earlier adapter wins
+    tie_metric: str = ""  # breaks ties, lower is better; empty: the earlier adapter wins
     fallback_metric: str = ""  # is minimized instead, until `metric` is measured for the first time
     second_metric: str = ""  # a share; a later adapter also becomes the best one unless this has fallen
 
@@ -124,7 +124,7 @@ class Planning:
     min_records: int | None = None  # per round, at all sites together
     few_records: int | None = None  # below it, transitions/sizing.py applies
     max_passes: float | None = None  # up to which transitions/extension.py raises the passes
-    trains_until_learned: bool = False  # common/recipe/run_length.py applies; False: the rules of 0.10.0
+    trains_until_learned: bool = False  # common/recipe/run_length.py applies
 
 
 @dataclass(frozen=True)
@@ -252,7 +252,7 @@ class Client:
     rounds_contributed: int = 0
     last_failure: str = ""
     gain: Gain | None = None  # its gain over local-only training; None: not reported
-    heard_at: float | None = None  # the last contact of a lost client; None in older journals
+    heard_at: float | None = None  # the last contact of a lost client, if it is known
     changed_preprocessing: bool = False  # it joined with other preprocessing after contributing
 
     @property

@@ -103,7 +103,7 @@ def continued_round(state: State, opened: OpenRound, client_id: str) -> int | No
         return None
     cohort = (state.clients[each.client_id].profile for each in opened.assignments)
     if state.known_rules.masks_updates and not all(profile.min_round_examples for profile in cohort):
-        return None  # the members compare it, and a worker up to 0.6.0 does not know it
+        return None  # the members compare it, and a site without short rounds has no cursor
     own = (r for r in reversed(state.kept_history) if any(each.client_id == client_id for each in r.contributions))
     return next((record.number for record in own), 0)
 

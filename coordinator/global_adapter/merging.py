@@ -263,7 +263,7 @@ def _verify_inputs(command: Aggregate, blobs: FileBlobs) -> None:
 
 
 def _frozen_head(command: Aggregate, manifest: Manifest, previous_tensor: Callable[[str], Array]) -> dict[str, Array]:
-    """Return a frozen head, bit for bit. Older workers train it, and even a mean of equal values is rounded."""
+    """Return a frozen head, bit for bit. A client may train it, and even a mean of equal values is rounded."""
     return {each.name: np.array(previous_tensor(each.name)) for each in manifest.spec.tensors if command.freezes_head}
 
 

@@ -113,7 +113,7 @@ class Slices:
     ) -> BlobReference | None:
         """Return the quantized directions above `rank`, or None if clients of this rank download only their slice.
 
-        An older worker, which does not take the configured precision, gets a coarse one.
+        A client that does not take the configured precision gets a coarse one.
         """
         if not self._manifest.remainder_bytes(rank):
             return None

@@ -79,7 +79,7 @@ def differing_settings(state: State, client_id: str = "") -> Iterator[str]:
 def trained_preprocessing(state: State, *, prefers_chat: bool = False) -> tuple[Preprocessing | None, tuple[str, ...]]:
     """Return the preprocessing of the most training examples, and the settings in which the training sites differ.
 
-    `prefers_chat` is the federation's `model.prefer_chat`, which workers of earlier releases ignore.
+    `prefers_chat` is the federation's `model.prefer_chat`, which a client that reports nothing may ignore.
     """
     trainers = [client for client in state.clients.values() if not client.profile.evaluates_only]
     clients = [client for client in trainers if client.rounds_contributed] or trainers

@@ -7,7 +7,6 @@ from raflora.common.modes import Protection
 from raflora.common.privacy.noise import total_variance
 from raflora.common.privacy.queries import gradient_size
 from raflora.common.secure_aggregation.messages import read_revealed_shares
-from raflora.common.secure_aggregation.roster import Roster
 from raflora.common.secure_aggregation.wide_sum import from_wide_words
 from raflora.coordinator.aggregation.merge import AggregationResult, RoundMerge
 from raflora.coordinator.aggregation.secure_aggregation import (
@@ -49,9 +48,7 @@ def masked_merge(
     if manifest.protection is Protection.PRIVATE:
         mean = step_of(manifest, closed, noised_total(manifest, closed, blobs, gradient_size(manifest.spec, rank)))
     else:
-        inputs = inputs_of(manifest, closed, blobs, command.head)
-        _warn_without_step_weights(command, manifest, inputs.roster)
-        mean = mean_change(inputs, manifest.update_spec, rank)
+        mean = mean_change(inputs_of(manifest, closed, blobs, command.head), manifest.update_spec, rank)
     if mean.cut > _CLIPPING_WARNING_FRACTION:
         log.warning(
             "sites have clipped changes that are far larger than usual",
@@ -91,14 +88,3 @@ def inputs_of(manifest: Manifest, closed: OpenRound, blobs: BlobStore, head: Hea
     }
     vectors = {part.client_id: blobs.open(part.update.digest) for part in closed.assignments if part.update}
     return MaskedInputs(roster, {name: share.seed_digests for name, share in shares.items()}, vectors, openings)
-
-
-def _warn_without_step_weights(command: Aggregate, manifest: Manifest, roster: Roster) -> None:
-    plan = manifest.plan(command.number, "", training=command.training)
-    asked = plan.has_step_weights, plan.balances_sites
-    if older := [each.client_id for each in roster.members if (each.has_step_weights, each.balances_sites) != asked]:
-        log.warning(
-            "the sum lacks aggregation.step_weights, so large sites count more; upgrade these workers",
-            round=command.number,
-            clients=older,
-        )

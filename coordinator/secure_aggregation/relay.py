@@ -11,7 +11,7 @@ from functools import cached_property, partial
 from itertools import pairwise
 from typing import Any
 
-from raflora.common.errors import InvalidRequest
+from raflora.common.errors import CorruptStore, InvalidRequest, ProtocolTooOld, UnknownBlob
 from raflora.common.lora.codec import digest_of
 from raflora.common.modes import Protection
 from raflora.common.secure_aggregation.messages import Shares, read_offer, read_revealed_shares, read_shares
@@ -29,6 +29,7 @@ from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.secure_aggregation.roster import (
     arrived_of,
     attempt_of,
+    check_offer,
     offer_of,
     roster_of,
     sharers_of,
@@ -74,6 +75,21 @@ class MaskedRounds:
         self._known_member = known_member
         self._check_examples = check_examples
         self._cache: _MessageCache | None = None  # for the open round
+
+    async def check_stored_offers(self) -> None:
+        """Abort the open round if it holds an offer that would be refused today. Call this before any task."""
+        opened = self._context.engine.state.open
+        if opened is None:
+            return
+        try:
+            for part in opened.assignments:
+                if part.keys:
+                    offer = await self._context.on_disk(offer_of, part, self._context.blobs)
+                    check_offer(self._context.known_manifest, opened, offer, f"client {part.client_id!r}")
+        except ProtocolTooOld as error:
+            await self._context.engine.submit(AbortRound(opened.number, str(error)))
+        except (UnknownBlob, CorruptStore):
+            pass  # the step that needs this offer reports it
 
     async def task(self, opened: OpenRound, client_id: str) -> MaskedTask | None:
         """Return the client's secure aggregation task, or None if the round does not use secure aggregation."""
@@ -171,6 +187,7 @@ class MaskedRounds:
         whose = f"client {request.client_id!r}, round {request.number}"
         if request.step is MaskedStep.WORK:
             offer = read_offer(content, whose)
+            check_offer(self._context.known_manifest, opened, offer, whose)
             if not 1 <= offer.num_examples <= client.profile.num_examples:
                 joined = client.profile.num_examples
                 raise InvalidRequest(f"{whose}: num_examples {offer.num_examples}, but it joined with {joined}")

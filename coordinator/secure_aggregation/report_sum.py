@@ -48,9 +48,7 @@ def sum_reports(command: SumReports, context: CoordinatorContext) -> PublishSums
     requested = command.masked.quantity
     leading = requested or (NOISED_COUNTS.name if is_noised else "")
     if leading in sums:  # no metrics count its records
-        # Workers of two releases may offer it in two sizes.
-        summed = (part for part in roster.parts if (part.name, part.size) == (leading, len(sums[leading])))
-        members = next(summed).members.intersection(inputs.vectors)
+        members = next(part.members for part in roster.parts if part.name == leading).intersection(inputs.vectors)
         tested = (each.evaluation for each in command.masked.assignments if each.client_id in members)
         num_examples = sum(each.num_examples for each in tested if each)
         counted = sorted(members) if requested else []

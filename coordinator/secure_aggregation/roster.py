@@ -1,7 +1,8 @@
 """The roster of a secure aggregation round, reconstructed from its members' stored messages."""
 
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
-from raflora.common.secure_aggregation.messages import Offer, Shares, read_offer, read_shares
+from raflora.common.secure_aggregation.messages import Offer, Shares, check_marks, read_offer, read_shares
 from raflora.common.secure_aggregation.report_roster import report_attempt, report_roster
 from raflora.common.secure_aggregation.roster import Attempt, Roster
 from raflora.common.secure_aggregation.signatures import member_of, signer_of
@@ -14,13 +15,14 @@ from raflora.coordinator.stores.blobs import BlobStore
 
 
 def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore, head: Head | None = None) -> Roster:
-    """Build the round's roster, once its members are fixed. Blocking."""
+    """Build the round's roster, once its members are fixed. Blocking. Raises ProtocolTooOld as `check_offer` does."""
     attempt = attempt_of(manifest, opened)
     members = []
     plans = []
     for part in opened.assignments:
         if part.keys:
             offer = offer_of(part, blobs)
+            check_offer(manifest, opened, offer, f"client {part.client_id!r}")
             signer = signer_of(offer, attempt, part.client_id, clock=None)  # its dates were checked on arrival
             members.append(member_of(offer, part.client_id, part.rank, signer))
             plans.append(offer.plan)
@@ -30,19 +32,16 @@ def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore, head: Hea
         return sketch_roster(attempt, members, manifest.adapter.global_rank, manifest.aggregation.min_organisations)
     if opened.kind is Kind.STATISTICS or manifest.protection is Protection.PRIVATE:
         return statistics_roster(attempt, members, manifest.aggregation.min_organisations)
-    num_rounds = opened.num_rounds
-    num_sites = len(opened.assignments)
-    plan = manifest.plan(
-        opened.number, "", num_rounds=num_rounds, head=head, training=opened.training, num_sites=num_sites
-    )
-    roster = training_roster(
-        attempt,
-        members,
-        plan,
-        manifest.aggregation.min_organisations,
-        has_cores=manifest.trained_parts is TrainedParts.FACTORS_AND_CORE,
-    )
+    plan = _plan_of(manifest, opened, head)
+    has_cores = manifest.trained_parts is TrainedParts.FACTORS_AND_CORE
+    roster = training_roster(attempt, members, plan, manifest.aggregation.min_organisations, has_cores=has_cores)
     return with_narrow_words(roster, opened.change_bounds)
+
+
+def check_offer(manifest: Manifest, opened: OpenRound, offer: Offer, whose: str) -> None:
+    """Raise ProtocolTooOld if the offer's sender would derive another roster."""
+    if opened.kind is Kind.TRAIN and manifest.protection is not Protection.PRIVATE:
+        check_marks(offer, _plan_of(manifest, opened), whose)
 
 
 def attempt_of(manifest: Manifest, opened: OpenRound) -> Attempt:
@@ -70,3 +69,10 @@ def sharers_of(opened: OpenRound) -> frozenset[str]:
 def arrived_of(opened: OpenRound) -> frozenset[str]:
     """Return the IDs of the clients whose masked updates have arrived."""
     return frozenset(part.client_id for part in opened.assignments if part.update)
+
+
+def _plan_of(manifest: Manifest, opened: OpenRound, head: Head | None = None) -> TrainingPlan:
+    num_sites = len(opened.assignments)
+    return manifest.plan(
+        opened.number, "", num_rounds=opened.num_rounds, head=head, training=opened.training, num_sites=num_sites
+    )

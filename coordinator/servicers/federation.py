@@ -15,10 +15,10 @@ from typing import Any, TypeAlias
 
 import grpc.aio
 
-from raflora.common.errors import InvalidRequest, ProtocolTooOld
+from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import MAX_AXES, MAX_TENSORS, AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.modes import Protection, TrainedParts
+from raflora.common.modes import Protection
 from raflora.common.reports.counts import class_names
 from raflora.common.reports.data_summary import DataSummary, check_summary, summary_from
 from raflora.common.reports.preprocessing import Preprocessing, check_preprocessing, preprocessing_from
@@ -28,12 +28,10 @@ from raflora.common.reports.retention import Retention
 from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
-from raflora.common.tasks import SEQ2SEQ
 from raflora.common.telemetry.metric_names import FURTHER_GAIN_FIGURES
 from raflora.common.text.formatting import plain
 from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import CHUNK_BYTES
-from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, is_older, software_version
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.claims import UNITS, PrivacyClaim
 from raflora.coordinator.federation.gains import Gain
@@ -52,10 +50,11 @@ from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.identity.caller import current_caller, own_client_id, own_enrol_key
 from raflora.coordinator.incoming.class_counts import with_counts
 from raflora.coordinator.incoming.intake import MAX_METRICS
-from raflora.coordinator.manifest import passes_of, sums_reports, trained_parts_of, uses_adapter_muon
+from raflora.coordinator.manifest import passes_of
 from raflora.coordinator.membership.preprocessing_check import differing_settings
 from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
+from raflora.coordinator.servicers.compatibility import check_handshake, check_join, check_release
 from raflora.coordinator.servicers.handshake import handshake_response, wanted_sums
 from raflora.coordinator.servicers.streams import DownloadRequest, chunks_of_download, data_of
 from raflora.coordinator.watching.held_rank import holder_warning
@@ -67,11 +66,6 @@ from raflora.v1 import federation_pb2_grpc
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 _LONGEST_HEARTBEAT_SECONDS = 10.0  # heartbeats carry the progress that people watch
-_LISTS_WORDS = (
-    "this worker is too old to leave the token layers untrained, so the operator and the other sites can list the "
-    "words of its records; upgrade it before it trains"
-)
-_LACKS_REPLAY = "this worker is too old for training.replay, so it makes a chat model forget more; upgrade it"
 _MAX_DEVICE_CHARS = 200
 _MAX_DISCARDED = 1000  # rounds listed in a task
 _MAX_WORD_CHARS = 50  # for short strings such as an activity or a version
@@ -118,8 +112,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         if request.client_id:
             loading.begins(request.client_id, now)
         with loading.noting(request.client_id, now):
-            protocol = _negotiate_protocol(request.protocol_min, request.protocol_max, request.software_version)
-            _check_recipe(request, self._service.config)
+            protocol = check_handshake(request, self._service.config)
         config = self._service.config
         manifest = self._service.context.manifest
         digest = manifest.base_model_digest if manifest else config.model.base_model_digest
@@ -141,8 +134,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             return await self._join(request)
 
     async def _join(self, request: pb.JoinRequest) -> pb.JoinResponse:
-        _negotiate_protocol(request.protocol, request.protocol, request.software_version)
-        self._check_capabilities(request)
+        check_join(request, self._service.config, self._service.context.warm_start)
         spec = _spec_of(request.spec)  # before any await, so that oversized requests cannot pile up in memory
         profile = Profile(
             max_rank=request.profile.max_rank,
@@ -187,13 +179,13 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
                 *readings.warnings_to(client.client_id, {member.client_id for member in members}),
                 *(differing_settings(self._service.engine.state, client.client_id) if profile.preprocessing else ()),
                 *filter(None, [size_warning(manifest, self._service.engine.state)]),
-                *[_LISTS_WORDS] * _would_train_token_layers(request, self._service.config),
-                *[_LACKS_REPLAY] * (manifest.training.replay and is_older(request.software_version, than="0.10.0")),
             ],
         )
 
     async def PollTask(self, request: pb.PollTaskRequest, context: _Context) -> pb.PollTaskResponse:
         """Return the client's next task as soon as there is one (long poll)."""
+        member = await self._service.known_member(request.client_id, request.enrol_key)
+        check_release(member.profile.software_version)  # it may have joined before the coordinator's upgrade
         task = await self._service.next_task(
             request.client_id,
             request.enrol_key,
@@ -357,10 +349,8 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         reason = request.reason[:MAX_FAILURE_CHARS]
         message = request.message[:MAX_FAILURE_CHARS]
         failure = f"{reason}: {message}" if message else reason
-        # Workers up to version 0.2 report an upload timeout only through this text.
-        is_upload = request.upload_timed_out or failure.startswith("time_limit: upload")
         who = (request.client_id, request.enrol_key, request.lease_token)
-        again = await self._service.fail_task(*who, failure, is_upload=is_upload)
+        again = await self._service.fail_task(*who, failure, is_upload=request.upload_timed_out)
         reach("failure.answering")
         return pb.FailTaskResponse(will_retry=again)
 
@@ -432,42 +422,6 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             task.reference.CopyFrom(_reference(await slices.slice_of(digest, task.lora_rank)))
             if remainder := await slices.remainder_of(digest, task.lora_rank, takes_configured=takes_configured):
                 task.reference_remainder.CopyFrom(_reference(remainder))
-
-    def _check_capabilities(self, request: pb.JoinRequest) -> None:  # noqa: C901 - one check for each feature
-        """Raise ProtocolTooOld if the worker lacks a feature that this federation requires."""
-        config = self._service.config
-        lacks = ""
-        protection = config.aggregation.protection
-        parts = trained_parts_of(config)
-        if config.adapter.gives_whole_adapter and not request.takes_remainder:
-            lacks = "use the full adapter, which this federation distributes (adapter.download)"
-        if protection.is_masked and not request.masks_updates:
-            lacks = "use secure aggregation, which this federation requires (aggregation.masked)"
-        if parts is TrainedParts.CORE and not request.trains_cores:
-            lacks = "train a core matrix, which this federation requires (aggregation.method)"
-        if parts is TrainedParts.FACTORS_AND_CORE and not request.trains_cores_beside:
-            lacks = "train a core matrix alongside its slice, which this federation requires (adapter.core)"
-        if parts is TrainedParts.FACTORS_AND_CORE and protection.is_masked and not request.masks_cores:
-            lacks = (
-                "add core matrices to a secure sum, which this federation requires (adapter.core, aggregation.masked)"
-            )
-        if sums_reports(config) and not request.sums_reports:
-            lacks = "add its results to a secure sum, which this federation requires (aggregation.secure_reports)"
-        if protection is Protection.PRIVATE and not request.adds_noised_sums:
-            lacks = "send noised sums, which this private federation requires (aggregation.epsilon)"
-        is_old = not (request.knows_token_layers or request.profile.evaluates_only)  # both came with 0.8.0
-        if protection.is_masked and config.rounds.skip_small_sites and is_old:
-            lacks = "weight the sites that skip rounds, which this federation requires (rounds.skip_small_sites)"
-        if protection.is_masked and _would_train_token_layers(request, config):  # no other site would hide its part
-            lacks = "leave the token layers untrained, which this federation requires (training.freeze_token_layers)"
-        start = self._service.context.warm_start
-        has_languages = config.model.task == SEQ2SEQ and config.model.labels
-        if (
-            has_languages or (start and (start.chat_template or start.is_reference))
-        ) and not request.follows_conventions:
-            lacks = "follow this federation's languages, or its initial adapter as a DPO reference or chat template"
-        if lacks:
-            raise ProtocolTooOld(f"{_worker_of(request.software_version)} cannot {lacks}; upgrade the worker")
 
     def _summary_in(self, request: pb.JoinRequest) -> DataSummary | None:
         """Return the request's data summary, if any. Raises InvalidRequest if it does not fit the federation."""
@@ -611,33 +565,6 @@ def _measured(profile: pb.RankProfile) -> MeasuredMemory | None:
         micro_batch=measured.micro_batch,
         quantization=plain(measured.quantization, _MAX_WORD_CHARS),
     )
-
-
-def _worker_of(version: str) -> str:
-    return f"the worker ({plain(version, _MAX_WORD_CHARS) or 'of an unknown version'})"
-
-
-def _check_recipe(request: pb.HandshakeRequest, config: CoordinatorConfig) -> None:
-    """Raise ProtocolTooOld before the worker downloads and loads a model that it could not train."""
-    if uses_adapter_muon(config) and not request.has_adapter_muon:
-        raise ProtocolTooOld(
-            f"{_worker_of(request.software_version)} cannot train by this federation's recipe 5 (training.optimizer); "
-            "upgrade the worker, or ask the operator for a federation from `raflora init --recipe 4`"
-        )
-
-
-def _would_train_token_layers(request: pb.JoinRequest, config: CoordinatorConfig) -> bool:
-    return config.training.freeze_token_layers and not (request.knows_token_layers or request.profile.evaluates_only)
-
-
-def _negotiate_protocol(lowest: int, highest: int, version: str) -> int:
-    """Return the newest protocol version that both sides support. Raises ProtocolTooOld if there is none."""
-    if highest < PROTOCOL_OLDEST or lowest > PROTOCOL:
-        raise ProtocolTooOld(
-            f"{_worker_of(version)} speaks protocol {lowest} to {highest}, this coordinator ({software_version()}) "
-            f"{PROTOCOL_OLDEST} to {PROTOCOL}; upgrade the {'worker' if highest < PROTOCOL_OLDEST else 'coordinator'}"
-        )
-    return min(highest, PROTOCOL)
 
 
 def _metadata_of(context: _Context) -> dict[str, str]:

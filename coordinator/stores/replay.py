@@ -4,7 +4,8 @@ from typing import NamedTuple
 
 from raflora.coordinator.federation.events import evolve
 from raflora.coordinator.federation.state import State
-from raflora.coordinator.stores.event_codec import event_of, may_lack_claims, state_of
+from raflora.coordinator.migrate import may_lack_claims
+from raflora.coordinator.stores.event_codec import event_of, state_of
 from raflora.coordinator.stores.journal import Journal
 
 

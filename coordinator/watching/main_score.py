@@ -17,7 +17,6 @@ from raflora.common.reports.answer_scores import (
     VALID_JSON,
     AnswerScore,
     headline_metric,
-    scores_from,
 )
 from raflora.common.reports.combined_metrics import TARGET_SD
 from raflora.common.reports.quantities import LOSS_SPREAD
@@ -29,6 +28,7 @@ from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import RoundRecord, Scoring
 from raflora.coordinator.federation.scores import changed_sites, counted_examples, counted_value, sites_in_score
 from raflora.coordinator.federation.state import State, StoppingRules
+from raflora.coordinator.migrate import stored_scores
 
 PERCENTAGES = SHARES | {"balanced_accuracy", "macro_f1", "micro_f1", "preference_accuracy", "wer"}
 PERCENTAGES |= {STOPPED, VALID_JSON}
@@ -138,7 +138,7 @@ def answer_scores(state: State) -> list[MainScore]:
     if (scoring := scoring_of(state)) is None or not scoring.sums:
         return []
     variance = next(iter(scoring.sums.get(f"{ANSWER_SCORES}/variance", ())), None)
-    scores = scores_from(scoring.sums[ANSWER_SCORES], variance)
+    scores = stored_scores(scoring.sums[ANSWER_SCORES], variance)
     return [_generated(state, each, frozenset(scoring.sites), is_noised=bool(variance)) for each in scores]
 
 
@@ -152,7 +152,9 @@ def exact_site_scores(state: State) -> list[MainScore]:
     """Return the shares of wholly right answers at the sites that have chosen this metric, worst first."""
     scoring = scoring_of(state)
     chosen = (
-        (name, own) for name, values in (scoring.by_site if scoring else {}).items() for own in scores_from(values)[:1]
+        (name, own)
+        for name, values in (scoring.by_site if scoring else {}).items()
+        for own in stored_scores(values)[:1]
     )
     found = (_generated(state, own, frozenset({name})) for name, own in chosen if own.metric == EXACT_MATCH)
     return sorted(found, key=lambda each: each.estimate.value)
@@ -190,7 +192,7 @@ def _generated(state: State, score: AnswerScore, sites: frozenset[str], *, is_no
 def _answers_by_site(state: State, score: MainScore) -> Iterator[MainScore]:
     scoring = scoring_of(state)
     for name, values in scoring.by_site.items() if scoring else ():
-        for own in scores_from(values, headline=score.rules.metric):
+        for own in stored_scores(values, headline=score.rules.metric):
             if own.metric == score.rules.metric:
                 yield _generated(state, own, frozenset({name}))
 

@@ -17,10 +17,11 @@ from raflora.common.reports.protection import PrivacyRecord
 from raflora.coordinator.federation.provenance import privacy_record
 from raflora.coordinator.federation.rounds import Contribution, Kind, RoundRecord
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.small_sites import own_examples, rounds_covered, skipped_rounds
+from raflora.coordinator.federation.small_sites import rounds_covered, skipped_rounds
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.workload import evaluation_seconds_left, rounds_left, workload_of
 from raflora.coordinator.manifest import Manifest, training_of
+from raflora.coordinator.migrate import own_examples
 
 
 @dataclass(frozen=True)

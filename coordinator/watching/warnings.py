@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from raflora.common.modes import Protection
-from raflora.common.version import is_older
 from raflora.coordinator.aggregation.clipping import Clipped, describe_change
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.report import RankPartition, RoundReport
@@ -58,7 +57,7 @@ def warnings_of(state: State, options: MethodOptions) -> list[str]:
         warnings.append(_HAS_DIVERGED if has_paused_for_divergence(state) else "the federation paused itself")
     signs = (*participation_warnings(state), *training_warnings(state.kept_history, options))
     signs += (*coverage_warnings(state), *evaluation_warnings(state))
-    found = [*warnings, *_unmeasured(state), *_uncorrected(state), *(sign.sentence for sign in signs)]
+    found = [*warnings, *_unmeasured(state), *(sign.sentence for sign in signs)]
     is_private = rules is not None and rules.protection is Protection.PRIVATE
     return sorted(found, key=lambda sentence: not (is_private and sentence.startswith(NO_BETTER)))
 
@@ -77,19 +76,6 @@ def _unmeasured(state: State) -> Iterator[str]:
         yield (
             f"not measured: {', '.join(names[:_SHOWN])}{more}; ranks.policy hardware assigns the smallest level until "
             "the site runs `raflora probe` and restarts its worker"
-        )
-
-
-def _uncorrected(state: State) -> Iterator[str]:
-    """Yield a warning about workers that get the longer steps of the rule for few records, but do not know it."""
-    if state.training is None or not state.training.has_few_records:
-        return
-    names = [c.client_id for c in state.training_clients if is_older(c.profile.software_version, than="0.8.6")]
-    if names:
-        more = ", ..." if len(names) > _SHOWN else ""
-        yield (
-            f"no drift correction at {', '.join(names[:_SHOWN])}{more}: upgrade these workers, "
-            "since a federation with few records relies on it (rounds.adapt_to_size)"
         )
 
 

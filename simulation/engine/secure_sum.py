@@ -115,14 +115,7 @@ def _member(manifest: Manifest, task: LocalTask, update: Adapter) -> Member:
     name = task.client.client_id
     has_cores = not manifest.extra_core_rank or has_trained_cores(update, manifest.update_layout(update.rank))
     member = Member(name, name, update.rank, task.client.num_examples, task.scaling, b"", b"", has_cores)
-    return replace(
-        member,
-        knows_moments=True,
-        has_moments=task.sends_moments,
-        knows_wide_cores=manifest.aggregation.wide_cores,
-        has_step_weights=task.plan.has_step_weights,
-        balances_sites=task.plan.balances_sites,
-    )
+    return replace(member, has_moments=task.sends_moments, knows_wide_cores=manifest.aggregation.wide_cores)
 
 
 def _kept(manifest: Manifest, task: LocalTask, update: Adapter) -> KeptTraining:

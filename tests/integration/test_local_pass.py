@@ -11,7 +11,6 @@ import pytest
 from coordinators import plain_unless_chosen, serving
 from gguf_servers import free_port
 from masking_sites import stored
-from releases import release_of
 from safetensors.numpy import load, save
 from tiny_models import tiny_llama
 from trainer_fork_server import with_torch
@@ -296,25 +295,6 @@ async def test_a_small_site_skips_rounds_of_a_secure_sum_and_is_compared_on_four
     assert ("use the global adapter" in gain["sentence"]) == (gain["kept"] != "together")
     assert not state.reported_gains
     assert [each["model"] for each in gain["models"]] == ["base", "alone", "together", "home"]
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("release", [(), ("f96834e8", "0.8.6"), ("1ad632b9", "0.8.9")])
-async def test_a_secure_sum_with_an_older_worker_says_that_it_lacks_step_weights(run, release, tmp_path, capsys):
-    has_older = bool(release)
-    fixed = ("rounds.num_rounds=1", "rounds.evaluate_every=0", "evaluation.scored_answers=0")
-    config = await initialized(run, ("--secure-aggregation",), *fixed)
-    older = release and release_of(release[0], tmp_path / "release", release[1])
-    async with serving(config):
-        sizes = {"a": 288, "b": 192, "c": 96}
-        first, *others = [await joined(run, *site, "home=off", "compared_prompts=0") for site in sizes.items()]
-        if has_older:
-            older.remove_unknown_settings(Path("a.toml"))
-        started = asyncio.to_thread(older.run, "worker", "--config", "a.toml") if has_older else work(first)
-        await asyncio.gather(started, *map(work, others))
-    assert [len(record.contributions) for record in stored(config).history] == [3]
-    warnings = [line for line in capsys.readouterr().err.splitlines() if "lacks aggregation.step_weights" in line]
-    assert ["clients=['a']" in line for line in warnings] == [True] * has_older
 
 
 @pytest.mark.nightly

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import math
 import os
 import signal
 import socket
@@ -12,7 +11,6 @@ from pathlib import Path
 
 import pytest
 from coordinators import plain_unless_chosen, serving
-from releases import release_of
 from safetensors.numpy import load_file
 from task_cases import CASES
 from tiny_models import word_problems
@@ -49,7 +47,7 @@ async def run(capsys, *arguments):
     return " ".join(said.out.split())
 
 
-async def federate(capsys, flags, sites, start=None, *, records=32, task="causal-lm", overrides=()):
+async def federate(capsys, flags, sites, *, records=32, task="causal-lm", overrides=()):
     """Run two rounds in the current folder. Return the consent texts by site, the status and the rounds."""
     model = str(CASES[task].save(Path.cwd() / "model"))
     with socket.create_server(("", 0)) as probe:
@@ -69,7 +67,7 @@ async def federate(capsys, flags, sites, start=None, *, records=32, task="causal
             own = ('home="off"', f"data.test={json.dumps(str(data))}", "data.replace_identifiers=false")
             file = await ensure_settings(joining, (*own, *settings))
             consents[name] = " ".join(capsys.readouterr().out.split())
-            workers.append(start(file) if start and not place else work(settings_of(WorkerConfig, file)))
+            workers.append(work(settings_of(WorkerConfig, file)))
         await asyncio.gather(*workers)
         operator = ("--identity", "fed/operator")
         await run(capsys, "export", "adapter", "--model", model, *operator)
@@ -237,43 +235,6 @@ async def test_a_leakage_test_at_all_sites_warns_before_a_whole_epoch(tmp_path, 
     assert "covered 2 of the 3 parts of an epoch" in capsys.readouterr().out
 
 
-@pytest.fixture
-def older(tmp_path):
-    """Run a worker of 0.5.0, with the settings that it knows."""
-    release = release_of("edd238b4", tmp_path / "release", "0.5.0")
-
-    async def start(file):
-        release.remove_unknown_settings(file)
-        await asyncio.to_thread(release.run, "worker", "--config", str(file))
-
-    return start
-
-
-@pytest.mark.nightly
-@MODES
-async def test_a_worker_without_moments_still_contributes(flags, older, tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    _, status, rounds = await federate(
-        capsys, flags, dict.fromkeys("abcd", ()), older, records=96, overrides=TRAINS_ALL
-    )
-    assert [len(each["contributions"]) for each in rounds] == [4, 4]
-    assert "Bases: estimated from the sketches of 3 sites" in status
-    assert ("round 2 took the plain mean of the core matrices" in status) == bool(flags)
-    assert "Free disk space" not in status
-    assert ("1 of the 4 updates in round 2 had no input moments" in status) == (not flags)
-
-
-@pytest.mark.nightly
-async def test_a_worker_without_moments_can_join_a_task_that_omits_step_weights(older, tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    fewer = ("data.max_examples=20",)
-    sites = {"a": (), "b": fewer, "c": (), "d": ()}
-    _, _, rounds = await federate(capsys, ("--secure-aggregation",), sites, older, task="dpo", overrides=TRAINS_ALL)
-    assert [len(each["contributions"]) for each in rounds] == [4, 4]
-    assert len({each["num_examples"] for each in rounds[0]["contributions"]}) == 2
-    assert rounds[1]["federated_metrics"]["eval_loss"] < math.log(2)
-
-
 @pytest.mark.nightly
 @MODES
 async def test_sites_whose_layers_are_all_token_layers_send_equal_sketches(flags, tmp_path, monkeypatch, capsys):
@@ -283,75 +244,6 @@ async def test_sites_whose_layers_are_all_token_layers_send_equal_sketches(flags
     assert "Bases: estimated from the sketches of 3 sites" in status
     assert [len(each["contributions"]) for each in rounds] == [3, 3]
     assert reports_of("a") == [{"basis_sketch": 0}, None, None]
-
-
-@pytest.mark.nightly
-@MODES
-@pytest.mark.parametrize(("kind", "upload"), [("sketch", 1), ("update", 2)])
-async def test_an_upgraded_worker_sends_nothing_that_holds_token_layers(
-    flags, kind, upload, *, tmp_path, monkeypatch, capsys
-):
-    monkeypatch.chdir(tmp_path)
-    release = release_of("4139465c", tmp_path / "release", "0.5.0")  # the last one that sends them
-    unsent = []
-
-    async def upgraded(file):
-        release.remove_unknown_settings(file)
-        environment = {**release.environment, FAILPOINTS_VARIABLE: f"kill@upload.beginning:{upload}"}
-        command = release.command("worker", "--config", str(file))
-        killed = await asyncio.to_thread(subprocess.run, command, env=environment, check=False)
-        assert killed.returncode == -signal.SIGKILL
-        unsent.extend(egress.read_entries(Path("a"))[0])
-        await work(settings_of(WorkerConfig, file))
-
-    _, _, rounds = await federate(
-        capsys, flags, dict.fromkeys("abcd", ()), upgraded, overrides=("rounds.quorum=3", *TRAINS_ALL)
-    )
-    assert unsent[-1]["kind"] == kind
-    since = [e for e in egress.read_entries(Path("a"))[0][len(unsent) :] if e["kind"] in ("sketch", "update")]
-    assert unsent[-1]["digest"] not in {e["digest"] for e in since}
-    assert all(list(e["report"].values()) == [DESCRIBED] for e in since)
-    # A member of a secure sum must not mask other values in their place, so it drops out of that sum.
-    assert len(since) == 3 - (kind == "update") - bool(flags)
-    assert len(rounds[-1]["contributions"]) == 4
-
-
-@pytest.mark.nightly
-async def test_a_worker_without_recipe_5_is_told_to_upgrade_and_can_then_join(tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    release = release_of("4139465c", tmp_path / "release", "0.6.0")
-
-    async def upgraded(file):
-        release.remove_unknown_settings(file)
-        command = release.command("worker", "--config", str(file))
-        old = await asyncio.to_thread(subprocess.run, command, env=release.environment, capture_output=True, text=True)
-        assert old.returncode
-        assert "init --recipe 4" in " ".join(old.stderr.split())
-        await work(settings_of(WorkerConfig, file))
-
-    _, _, rounds = await federate(capsys, ("--recipe", "5"), {"a": ()}, upgraded)
-    assert len(rounds) == 2
-
-
-@pytest.mark.nightly
-@MODES
-async def test_a_worker_that_trains_token_layers_is_warned_or_refused(flags, tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    release = release_of("72f3baf0", tmp_path / "release", "0.7.0")
-
-    async def upgraded(file):
-        release.remove_unknown_settings(file)
-        command = release.command("worker", "--config", str(file))
-        old = await asyncio.to_thread(subprocess.run, command, env=release.environment, capture_output=True, text=True)
-        said = " ".join((old.stdout + old.stderr).split())
-        assert (bool(old.returncode), "leave the token layers untrained" in said) == (bool(flags), True), said
-        if old.returncode:
-            await work(settings_of(WorkerConfig, file))
-
-    sites = dict.fromkeys("abc", ())
-    freezing = ("training.freeze_token_layers=true",)
-    _, _, rounds = await federate(capsys, ("--recipe", "5", *flags), sites, upgraded, records=96, overrides=freezing)
-    assert [len(each["contributions"]) for each in rounds] == [3, 3]
 
 
 @pytest.mark.nightly

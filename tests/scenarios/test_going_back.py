@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 from coordinators import clients_of, observing, settings_of
-from releases import OLDER, TODAY, Release, release_of, running
+from releases import OLDEST, TODAY, Release, release_of, running
 
+from raflora.coordinator.migrate import OLDEST_WORKER
 from raflora.worker.agent.messages import Outcome
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(300)]
@@ -29,11 +30,8 @@ async def play_a_round(release: Release, file: Path, settings: dict[str, object]
     return status.last_round.round
 
 
-@pytest.mark.parametrize("revision", OLDER)
-async def test_an_older_coordinator_rejects_a_newer_state_and_resumes_from_the_backup(
-    revision: str, tmp_path: Path
-) -> None:
-    older = await asyncio.to_thread(release_of, revision, tmp_path / "older")
+async def test_an_older_coordinator_resumes_from_the_backup(tmp_path: Path) -> None:
+    older = await asyncio.to_thread(release_of, OLDEST, tmp_path / "older", OLDEST_WORKER)
     settings = settings_of(tmp_path / "fed", rounds__num_rounds=3)
     file = tmp_path / "fed.toml"
     saved = tmp_path / "saved"
@@ -41,9 +39,6 @@ async def test_an_older_coordinator_rejects_a_newer_state_and_resumes_from_the_b
     await asyncio.to_thread(older.run, "backup", str(file), str(saved))
     assert await play_a_round(TODAY, file, settings) == 2
 
-    async with running(older, "coordinator", file, settings) as refused:
-        assert await refused.ends() == 1
-        assert "a newer version wrote it" in "".join(refused.words)
     await asyncio.to_thread(shutil.move, str(settings["state_dir"]), tmp_path / "newer")
     await asyncio.to_thread(older.run, "restore", str(saved), str(settings["state_dir"]))
     assert await play_a_round(older, file, settings) == 2

@@ -12,7 +12,6 @@ from raflora.common.reports.answer_scores import (
     ROUGE_L,
     Grade,
     GradedRecord,
-    legacy_vector,
     scores_from,
     vector_of,
 )
@@ -198,7 +197,7 @@ def test_a_summed_baseline_follows_added_records_but_not_an_opt_out(labels, base
 
 
 def test_the_scores_of_an_earlier_release_are_shown_but_not_added_to_others():
-    earlier = legacy_vector(totals(LABELS, ["no"] * 40), EXACT_MATCH)
+    earlier = totals(LABELS, ["no"] * 40)[:-3]  # without baselines
     alone = summary(scored(ada=earlier)).score
     mixed = summary(scored(ada=earlier, bob=totals(LABELS, LABELS))).score
     assert (alone.estimate.value, alone.chance) == (0.5, None)

@@ -2,7 +2,6 @@
 
 import json
 import re
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +9,6 @@ import pytest
 
 from raflora.worker.config import DataConfig
 from raflora.worker.data.records.conversations import (
-    AmbiguousTemplate,
     Conversation,
     Instruction,
     PlainText,
@@ -19,7 +17,6 @@ from raflora.worker.data.records.conversations import (
     columns_not_read,
     format_of,
     read_record,
-    render,
 )
 from raflora.worker.data.records.turns import Message
 from raflora.worker.readers.rows import DataError, Row
@@ -265,64 +262,6 @@ def test_tools_are_a_list_or_its_json() -> None:
 def test_settings_that_contradict_each_other_are_refused(settings: dict[str, Any]) -> None:
     with pytest.raises(DataError, match=r"data\.prompt_template"):
         check_language_settings(config(**settings))
-
-
-# ---------------------------------------------------------------- locating the assistant turns
-
-
-def chatml(messages: Sequence[Message], *, add_generation_prompt: bool) -> str:
-    text = "".join(f"[{message.role}]\n{message.content}<end>\n" for message in messages)
-    return text + ("[assistant]\n" if add_generation_prompt else "")
-
-
-def forgetful(messages: Sequence[Message], *, add_generation_prompt: bool) -> str:
-    """Like Qwen 3's template, keep the reasoning block only in the last answer."""
-    last = len(messages) - 1
-    thoughts = ["<think/>" if n == last and m.role == "assistant" else "" for n, m in enumerate(messages)]
-    text = "".join(f"[{m.role}]{t}{m.content}<end>" for t, m in zip(thoughts, messages, strict=True))
-    return text + ("[assistant]" if add_generation_prompt else "")
-
-
-def said(conversation: Conversation, template: Any) -> list[str]:
-    rendered = render(conversation, template, "line 7")
-    return [rendered.text[start:end] for start, end in rendered.target_spans]
-
-
-def test_only_assistant_turns_and_their_end_tokens_are_trained_on() -> None:
-    conversation = Conversation(
-        (Message("system", "Add."), ASKED, TOLD, Message("user", "6?"), Message("assistant", "7"))
-    )
-    assert said(conversation, chatml) == ["5<end>", "7<end>"]
-
-
-def test_assistant_turns_are_located_by_position_and_not_by_text() -> None:
-    again = Message("user", "5"), Message("assistant", "5")
-    rendered = render(Conversation((ASKED, TOLD, *again)), chatml, "line 7")
-    assert [start for start, _ in rendered.target_spans] == [
-        len("[user]\n2 + 3?<end>\n[assistant]\n"),
-        len("[user]\n2 + 3?<end>\n[assistant]\n5<end>\n[user]\n5<end>\n[assistant]\n"),
-    ]
-
-
-def test_a_trailing_user_turn_is_not_trained_on() -> None:
-    assert said(Conversation((ASKED, TOLD, Message("user", "And 7?"))), chatml) == ["5<end>"]
-
-
-def test_a_reasoning_block_before_the_only_answer_is_trained_on() -> None:
-    assert said(Conversation((ASKED, TOLD)), forgetful) == ["<think/>5<end>"]
-
-
-def test_a_template_that_rewrites_earlier_turns_is_rejected() -> None:
-    with pytest.raises(AmbiguousTemplate, match=r"line 7: the chat template renders message 2 .*generation"):
-        render(Conversation((ASKED, TOLD, ASKED, TOLD)), forgetful, "line 7")
-
-
-def test_a_template_that_reorders_turns_is_rejected() -> None:
-    def sorted_(messages: Sequence[Message], *, add_generation_prompt: bool) -> str:
-        return chatml(sorted(messages, key=lambda m: m.role), add_generation_prompt=add_generation_prompt)
-
-    with pytest.raises(AmbiguousTemplate):
-        render(Conversation((ASKED, TOLD)), sorted_, "line 7")
 
 
 @pytest.mark.parametrize(

@@ -63,9 +63,8 @@ def test_secure_aggregation_counts_the_steps_on_the_part():
         check_masked_task(task, 3, 96)
 
 
-@pytest.mark.parametrize(("upgraded", "distinct"), [("abc", 4), ("ab", 1)])
-def test_members_must_agree_on_the_part_unless_one_runs_an_earlier_release(upgraded, distinct):
-    members = [Member(name, name, 4, 96, 1.0, b"", b"", knows_moments=name in upgraded) for name in "abc"]
+def test_members_must_agree_on_the_part():
+    members = [Member(name, name, 4, 96, 1.0, b"", b"") for name in "abc"]
     plans = [PLAN, replace(PLAN, part_number=1), replace(PLAN, epoch_parts=4), replace(PLAN, epoch_parts=0)]
     rosters = [training_roster(Attempt("a", 1, 1), members, plan, 3, has_cores=True) for plan in plans]
-    assert len({roster.digest for roster in rosters}) == distinct
+    assert len({roster.digest for roster in rosters}) == 4

@@ -11,58 +11,12 @@ from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.event_codec import entry_of, event_of, snapshot_of, state_of
 
 WHOLE = TypeAdapter(State)
-UNUSED = {  # the fields that a federation without the newer features does not write
-    **dict.fromkeys(("head", "changes", "initial", "oldest_target", "accepted_members", "invited", "finish_at"), True),
-    "open": {
-        "training": True,
-        "quantity": True,
-        "change_bounds": True,
-        "assignments": {
-            "__all__": {"confirmation": True, "confirms": True, "claim": True, "update": {"partial", "rounds_covered"}}
-        },
-    },
-    "rules": {
-        "exchanges_statistics": True,
-        "min_organisations": True,
-        "has_data_bases": True,
-        "timing": True,
-        "planning": True,
-        "scores_answers": True,
-        **dict.fromkeys(("has_momentum", "first_round_seconds", "continues_schedule", "is_warm"), True),
-        **dict.fromkeys(("recovery", "training", "caps_rare_ranks", "sums_reports", "epsilon", "head_queries"), True),
-        "stopping": {"fallback_metric", "second_metric"},
-    },
-    **dict.fromkeys(("summed_data", "wants_audit", "audits", "retrainings", "scorings", "replica", "retention"), True),
-    "history": {
-        "__all__": {
-            **dict.fromkeys(
-                ("pooled", "training", "is_discarded", "sums", "withheld", "claims", "has_other_sites"), True
-            ),
-            "has_new_records": True,
-            "contributions": {"__all__": {"update": {"partial", "rounds_covered"}}},
-        }
-    },
-    "clients": {
-        "__all__": {
-            "profile": {
-                "sends_statistics",
-                "min_round_examples",
-                "batched_examples",
-                "scores_answers",
-                "organisation",
-                "data",
-                "preprocessing",
-            },
-            "changed_preprocessing": True,
-        }
-    },
-}
 
 
 def test_a_snapshot_equals_the_state_serialized_in_one_pass() -> None:
     one_open = after(*one_round(), claims(ADA), uploads(ADA), start=started(num_rounds=3))
     for state in (State(), started(), one_open, after(*one_round(), start=one_open)):
-        assert snapshot_of(state) == WHOLE.dump_json(state, exclude=UNUSED).decode()
+        assert snapshot_of(state) == WHOLE.dump_json(state).decode()
         assert state_of(snapshot_of(state)) == state
 
 
@@ -70,7 +24,7 @@ def test_client_text_cannot_be_mistaken_for_the_history_field() -> None:
     state = started()
     said = {c: replace(client, last_failure='"history":[]') for c, client in state.clients.items()}
     liar = replace(state, clients={**said, "history": said[ADA]}, pause_reason='"history":[]')
-    assert snapshot_of(liar) == WHOLE.dump_json(liar, exclude=UNUSED).decode()
+    assert snapshot_of(liar) == WHOLE.dump_json(liar).decode()
     assert state_of(snapshot_of(liar)) == liar
 
 
@@ -82,16 +36,16 @@ def test_cached_cohort_values_are_not_serialized() -> None:
     assert snapshot_of(state) == before
 
 
-def test_a_leakage_test_is_stored_as_in_0_5_0_and_read_with_its_quantity() -> None:
+def test_a_leakage_test_stored_by_0_5_0_is_read_with_its_quantity() -> None:
     body = '{"kind":"evaluate","number":1,"attempt":1000001,"opened_at":0.0,"deadline_at":9.0,"cohort":[["ada",4]]}'
     entry = Entry(1, 0.0, "RoundOpened", body)
     event = event_of(entry)
     assert event.quantity == "leakage"
-    assert entry_of(event, 1, 0.0) == entry
+    assert event_of(entry_of(event, 1, 0.0)) == event
 
     state = evolve(after(*one_round(), start=started()), event)
-    assert "quantity" not in snapshot_of(state)
-    assert state_of(snapshot_of(state)) == state
+    assert ',"quantity":"leakage"' in snapshot_of(state)
+    assert state_of(snapshot_of(state).replace(',"quantity":"leakage"', "")) == state
 
     other = replace(event, quantity="other")
     assert event_of(entry_of(other, 1, 0.0)) == other

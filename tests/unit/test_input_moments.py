@@ -95,7 +95,7 @@ def update_of_site(n):
     return core_of(n), moments_of(inputs_of(n))
 
 
-def secure_core(folder, has_moments, knows_moments=True, lost=(), *, plan=PLAN, update_of=update_of_site, num_wide=0):
+def secure_core(folder, has_moments, lost=(), *, plan=PLAN, update_of=update_of_site, num_wide=0):
     """Return the core that the secure sum of these sites gives, and the roster."""
     sites = sites_of([2] * len(has_moments))
     roster, kept = roster_of(sites)
@@ -103,8 +103,7 @@ def secure_core(folder, has_moments, knows_moments=True, lost=(), *, plan=PLAN, 
     members = []
     trained = {}
     for n, member in enumerate(roster.members):
-        knows = {"knows_moments": knows_moments or n > 0, "knows_wide_cores": n < num_wide}
-        members.append(replace(member, **knows, has_moments=has_moments[n]))
+        members.append(replace(member, knows_wide_cores=n < num_wide, has_moments=has_moments[n]))
         core, factor = update_of(n)
         moments = {"q.moments": factor} if has_moments[n] else {}
         update = Adapter(begun.modules, {"q.core": core, **moments})
@@ -134,15 +133,10 @@ def test_the_secure_sum_gives_the_same_core(tmp_path, has_moments, lost):
     assert error_on(inputs_of(2), found, plain_core(roster, [False] * 9, lost)) > 0.5
 
 
-@pytest.mark.parametrize(
-    ("has_moments", "knows_moments"), [([False, True, True, True], True), ([False, *[True] * 5], False)]
-)
-def test_moments_that_too_few_hide_or_an_older_worker_cannot_add_stay_at_the_sites(
-    tmp_path, has_moments, knows_moments
-):
-    found, roster = secure_core(tmp_path, has_moments, knows_moments)
+def test_moments_that_too_few_hide_stay_at_the_sites(tmp_path):
+    found, roster = secure_core(tmp_path, [False, True, True, True])
     np.testing.assert_allclose(found, plain_core(roster, [False] * 9), atol=1e-3)
-    unaware = [replace(member, knows_moments=False, has_moments=False) for member in roster.members]
+    unaware = [replace(member, has_moments=False) for member in roster.members]
     assert roster.digest == replace(roster, members=tuple(unaware)).digest
 
 
@@ -165,15 +159,12 @@ def test_whitened_cores_are_summed_more_precisely(tmp_path):
 
 
 @pytest.mark.parametrize("field", ["uses_moments", "omits_step_weights"])
-def test_step_weights_apply_only_if_a_member_runs_an_earlier_release(field):
+def test_cores_are_weighted_by_records_alone(field):
     plan = replace(PLAN, local_steps=0, local_epochs=1.0, **{field: True})
     pairs = zip(roster_of(sites_of([2] * 4))[0].members, (16, 16, 24, 24), strict=True)
-    members = [replace(member, num_examples=count, knows_moments=True) for member, count in pairs]
+    members = [replace(member, num_examples=count) for member, count in pairs]
     weights = training_roster(ATTEMPT, members, plan, 3, has_cores=True).core_weights
     assert list(weights.values()) == pytest.approx([0.2, 0.2, 0.3, 0.3])
-    members[0] = replace(members[0], knows_moments=False)
-    ours = training_roster(ATTEMPT, members, plan, 3, has_cores=True)
-    assert ours == training_roster(ATTEMPT, members, replace(plan, **{field: False}), 3, has_cores=True)
 
 
 @pytest.mark.parametrize(("steps", "lost"), [(2500, ()), (125_000, ("site-01",))])
@@ -189,8 +180,8 @@ def test_wide_cores_keep_a_long_round_as_exact_as_a_short_one(tmp_path_factory, 
 
 
 @pytest.mark.parametrize(("steps", "num_wide", "is_wide"), [(129, 3, True), (128, 3, False), (129, 2, False)])
-def test_a_short_round_or_an_earlier_worker_keeps_the_earlier_roster(steps, num_wide, is_wide):
-    earlier = [replace(each, knows_moments=True, has_moments=True) for each in roster_of(sites_of([2] * 3))[0].members]
+def test_a_short_round_or_a_member_without_wide_cores_keeps_16_bits(steps, num_wide, is_wide):
+    earlier = [replace(each, has_moments=True) for each in roster_of(sites_of([2] * 3))[0].members]
     members = [replace(each, knows_wide_cores=n < num_wide) for n, each in enumerate(earlier)]
     plan = replace(PLAN, local_steps=steps)
     ours, theirs = (training_roster(ATTEMPT, each, plan, 3, has_cores=True) for each in (members, earlier))

@@ -4,12 +4,10 @@ import pytest
 from planned_runs import Run
 from rounds import claims, uploads
 
-from raflora.coordinator.federation.requests import ChangeRules, Join, RollBack
-from raflora.coordinator.federation.state import Profile
+from raflora.coordinator.federation.requests import ChangeRules, RollBack
 from raflora.coordinator.federation.step import pending
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 from raflora.coordinator.watching.participation_words import repeat_sentences
-from raflora.coordinator.watching.warnings import warnings_of
 
 USUAL = (1e-3, 3, False)
 
@@ -119,14 +117,6 @@ def test_a_rollback_across_the_end_of_the_rule_does_not_restart_the_schedule():
 def test_round_1_is_still_planned():
     training = federation([64] * 9, min_records=0).until(0).state.open.training
     assert (training.has_few_records, training.local_epochs) == (True, 0.5)
-
-
-@pytest.mark.parametrize(("records", "version", "count"), [(40, "0.8.5", 1), (40, "0.8.6", 0), (400, "0.8.5", 0)])
-def test_the_status_names_a_worker_that_cannot_correct_its_drift(records, version, count):
-    run = federation([records] * 3).until(0)
-    run.ask(Join("late", "late", Profile(2, records, min_round_examples=1, software_version=version)))
-    found = warnings_of(run.state, run.manifest.aggregation.options)
-    assert sum(each.startswith("no drift correction at late:") for each in found) == count
 
 
 def test_the_status_says_why_a_small_site_makes_more_passes():

@@ -6,7 +6,8 @@ import pytest
 from planned_runs import Run
 
 from raflora.coordinator.federation.requests import NoteSilence, Pause, Resume
-from raflora.coordinator.federation.small_sites import may_skip, own_examples
+from raflora.coordinator.federation.small_sites import may_skip
+from raflora.coordinator.migrate import own_examples
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 from raflora.coordinator.watching.participation import missing_from_training, participation_in
 from raflora.coordinator.watching.participation_words import round_warnings

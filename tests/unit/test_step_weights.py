@@ -6,8 +6,10 @@ import pytest
 from coordinators import SPEC
 from planned_runs import settings_with
 
+from raflora.common.errors import ProtocolTooOld
 from raflora.common.recipe.adapter_steps import round_distance
 from raflora.common.recipe.update_weight import UpdateWeight, update_weight
+from raflora.common.secure_aggregation.messages import BALANCES_SITES, HAS_STEP_WEIGHTS, Offer, check_marks
 from raflora.common.secure_aggregation.roster import Attempt, Member
 from raflora.common.secure_aggregation.training_roster import training_roster
 from raflora.coordinator.defaults import default_settings
@@ -29,10 +31,8 @@ def step_weight(plan, records):
     return update_weight(plan, records).weight
 
 
-def roster_of(plan, older="", of_0_8_9=""):
+def roster_of(plan):
     members = [Member(name, name, 2, records, 1.0, b"", b"") for name, records in RECORDS.items()]
-    members = [replace(each, has_step_weights=each.client_id != older) for each in members]
-    members = [replace(each, balances_sites=each.client_id not in (older, of_0_8_9)) for each in members]
     return training_roster(Attempt("", 1, 1), members, plan, 3, has_cores=True)
 
 
@@ -68,15 +68,14 @@ def test_only_muon_without_drift_correction_has_them():
     assert step_weight(manifest_with(step_weights=False).plan(1, ""), 9600) == 9600
 
 
-def test_a_secure_sum_has_them_only_if_every_member_does_and_keeps_its_ranges():
+def test_a_secure_sum_has_them_and_keeps_its_ranges():
     plan = manifest_with().plan(1, "")
-    roster, older = roster_of(plan), roster_of(plan, older="d")
+    roster, without = roster_of(plan), roster_of(replace(plan, has_step_weights=False))
     shares = dict(zip("abcd", (10 / 24, 8 / 24, 5 / 24, 1 / 24), strict=True))
     assert roster.weights(0) == pytest.approx(shares)
     assert roster.core_weights == pytest.approx(shares)
-    assert older == roster_of(replace(plan, has_step_weights=False), older="d")
-    assert (roster.limit, roster.core_limit) == (older.limit, older.core_limit)
-    assert roster.digest != older.digest
+    assert (roster.limit, roster.core_limit) == (without.limit, without.core_limit)
+    assert roster.digest != without.digest
 
 
 @pytest.mark.parametrize("masked", [False, True])
@@ -111,12 +110,9 @@ def test_a_tiny_balanced_site_gets_less_than_half_of_a_round():
     assert weights == pytest.approx({"a": 0.2, "b": 0.2, "c": 0.2, "d": 0.4})
 
 
-def test_a_secure_sum_is_balanced_only_if_every_member_can_do_that():
+def test_a_secure_sum_is_balanced():
     plan = balanced_plan()
     assert roster_of(plan).weights(0) == pytest.approx(dict.fromkeys("abcd", 0.25))
-    assert roster_of(plan, of_0_8_9="d") == roster_of(replace(plan, balances_sites=False), of_0_8_9="d")
-    assert roster_of(plan, of_0_8_9="d").weights(0)["d"] == pytest.approx(1 / 24)
-    assert roster_of(plan, older="d").weights(0)["d"] == pytest.approx(96 / 17_280)
 
 
 def test_few_records_are_not_balanced():
@@ -128,3 +124,11 @@ def test_few_records_are_not_balanced():
 def test_no_claim_of_more_records_gets_a_balanced_site_more_weight():
     assert {step_weight(balanced_plan(), records) for records in (96, 9600, 10**9)} == {96}
     assert step_weight(balanced_plan(), 24) == 48
+
+
+@pytest.mark.parametrize(("marks", "lacking"), [("", "has step weights"), (HAS_STEP_WEIGHTS, "balances sites")])
+def test_an_offer_that_does_not_promise_the_weights_is_refused(marks, lacking):
+    offer = Offer(b"", b"", 96, 1.0, f"digest{marks}")
+    with pytest.raises(ProtocolTooOld, match=f"{lacking}.*upgrade the worker"):
+        check_marks(offer, balanced_plan(), "d")
+    check_marks(replace(offer, plan=f"digest{HAS_STEP_WEIGHTS}{BALANCES_SITES}"), balanced_plan(), "d")

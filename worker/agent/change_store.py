@@ -16,8 +16,7 @@ from raflora.common.lora.codec import StoredAdapter, digest_of
 from raflora.common.system.durable import durable_file
 from raflora.worker.agent.result_cache import blob_of
 from raflora.worker.agent.transport.replicas import CHANGES, ReplicaCache
-
-_ROTATED = "rotated-"  # see CarriedError.is_rotated
+from raflora.worker.migrate import ROTATED_ERROR, stored_error
 
 log = structlog.get_logger()
 
@@ -54,16 +53,15 @@ class ChangeStore:
         if not offer.patches:
             return None
         base_digest = offer.patches[-1].base_digest
-        path = self._error_file(offer.accepted_digest, base_digest)
-        is_rotated = path.exists()
-        path = path if is_rotated else path.with_name(path.name.removeprefix(_ROTATED))
+        path = stored_error(self._error_file(offer.accepted_digest, base_digest))
+        is_rotated = path.name.startswith(ROTATED_ERROR)
         earlier = self.replicas.held(base_digest) if path.exists() else None
         current = self.replicas.held(offer.replica_digest)
         return CarriedError(path, earlier, current, is_rotated) if earlier and current else None
 
     def _error_file(self, change_digest: str, replica_digest: str) -> Path:
         name = digest_of(f"{change_digest} {replica_digest} {self.stamp}".encode())
-        return self._folder / f"{_ROTATED}{name}.error"
+        return self._folder / f"{ROTATED_ERROR}{name}.error"
 
     @property
     def _folder(self) -> Path:

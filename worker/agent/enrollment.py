@@ -95,7 +95,7 @@ async def admit(config: WorkerConfig, retrier: Retrier, clock: Clock, *, anew: b
 async def handshake_by_token(config: WorkerConfig, clock: Clock) -> HandshakeResult | None:
     """Fetch the welcome message without using up the join token.
 
-    Returns None if this worker has enrolled, or if it must enroll first, as with a coordinator of an earlier release.
+    Returns None if this worker has enrolled, or has no token.
     """
     where = config.coordinator
     if where.tls is not None or where.insecure or certificates.identity_in(config.state_dir).is_complete:
@@ -105,8 +105,6 @@ async def handshake_by_token(config: WorkerConfig, clock: Clock) -> HandshakeRes
     client = _client_with(token, config, clock)
     try:
         return await Retrier(config.state_dir, clock).run(lambda: client.handshake(is_joining=False))
-    except NotAllowed:
-        return None
     finally:
         await client.close()
 

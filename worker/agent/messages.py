@@ -307,7 +307,7 @@ class FinalAdapter:
     lora_rank: int
     scaling: float
     round: int | None = None  # None: the coordinator does not say
-    plan: TrainingPlan | None = None  # of a round, for a site that joined late; None up to release 0.9.0
+    plan: TrainingPlan | None = None  # of a round, for a site that joined late
     evaluation: EvaluationPlan = field(default_factory=EvaluationPlan)
 
 

@@ -11,10 +11,10 @@ from dataclasses import asdict, dataclass
 from itertools import islice
 from pathlib import Path
 
-from raflora.common.lora.training_plan import fields_after
 from raflora.common.system.digests import checksum_of_file, digest_of_file, is_checksum
 from raflora.common.system.durable import write_durably
 from raflora.common.tasks import task_spec
+from raflora.worker import migrate
 from raflora.worker.agent.messages import Blob, Task
 from raflora.worker.config import WorkerConfig
 from raflora.worker.readers.folders import files_under, is_pattern, root_of
@@ -23,24 +23,7 @@ from raflora.worker.trainer_protocol import Trained
 
 _FILE = "update.json"
 _CHECKPOINTS = "checkpoint"
-# Settings that older releases lack. They are left out of the stamp when unset, so an upgrade causes no retraining.
-_NEWER_SETTINGS = frozenset(
-    {"group_column", "ignore_columns", "image_range", "image_size", "keep_frozen", "one_hot", "skip_empty"}
-    | {"group_by", "keep_windows", "label_map", "opt_out"}
-    | {"groups_are_persons", "opt_out_may_match_nobody"}
-)
-_NEWER_COLUMNS = frozenset({"audio_column", "chosen_column", "rejected_column", "decimal_separator"})  # likewise
-_NEWER_COLUMNS |= {"documents", "batch_by_length", "system_message", "split_column", "include", "exclude"}
-_NEWER_COLUMNS |= {"reasoning_column", "option_columns", "json_columns", "answer_form", "enable_thinking"}
-_OF_IDENTIFIERS = {
-    "replace_identifiers",
-    "public_values",
-    "personal_values",
-    "identifier_classifiers",
-    "identifier_locale",
-}
-_NEWER_COLUMNS |= _OF_IDENTIFIERS
-_PLACEMENT = {"offload"}  # changes an update only by rounding, and older releases lack it
+_PLACEMENT = {"offload"}  # changes an update only by rounding
 _UNTRAINED = {"questions"}
 # Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
 _VOLATILE_FIELDS = (
@@ -48,8 +31,6 @@ _VOLATILE_FIELDS = (
     *("steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason", "rank_warning"),
     *("time_limit_seconds", "continues_round", "transfer"),
 )
-# Plan fields that older releases lack. They are left out of the work digest when unset.
-_NEWER_PLAN_FIELDS = fields_after("0.1.0")
 _MAX_FILES = 20_000  # data with more files gets no stamp
 
 
@@ -60,8 +41,8 @@ class TrainingResult:
     trained: Trained
     update: Blob  # a checksum may stand for its digest
     training: str = ""  # with DP-SGD, the digest of the training's entry in the privacy ledger
-    # The number of layers whose input moments the update holds. None: it is from a release up to 0.6.0, whose
-    # moments include the token layers (trainer/model/token_layers.py).
+    # The number of layers whose input moments the update holds. None: they were not counted, and include the
+    # token layers (trainer/model/token_layers.py).
     num_moments: int | None = None
 
 
@@ -85,18 +66,8 @@ def compute_data_stamp(config: WorkerConfig, task: str) -> str:
     dumped = config.model_dump(
         mode="json", include={"model", "data"}, exclude={"model": _PLACEMENT, "data": _UNTRAINED}
     )
-    for key in _NEWER_COLUMNS - config.data.model_dump(exclude_defaults=True).keys():
-        del dumped["data"][key]
-    dumped["data"]["chat"] = bool(config.data.chat)  # unset is false in older releases
-    dumped = {
-        section: {
-            key: value
-            for key, value in settings.items()
-            if value not in (None, False, []) or key not in _NEWER_SETTINGS
-        }
-        for section, settings in dumped.items()
-    }
-    return hashlib.sha256(json.dumps([dumped, seen], sort_keys=True).encode()).hexdigest()
+    stamped = migrate.stamped_settings(dumped, config.data)
+    return hashlib.sha256(json.dumps([stamped, seen], sort_keys=True).encode()).hexdigest()
 
 
 def _data_files(data: Path, task: str) -> list[Path]:
@@ -111,7 +82,7 @@ def work_digest(task: Task, stamp: str) -> str:
     """Return a digest of everything that determines an update's bytes: the task and the data."""
     order = {name: value for name, value in asdict(task).items() if name not in _VOLATILE_FIELDS}
     order |= {"replica": task.transfer.replica_digest} if task.transfer else {}
-    order["plan"] = {name: value for name, value in order["plan"].items() if value or name not in _NEWER_PLAN_FIELDS}
+    order["plan"] = migrate.stamped_plan(task.plan)
     return hashlib.sha256(json.dumps([order, stamp], sort_keys=True, default=str).encode()).hexdigest()
 
 
@@ -138,11 +109,9 @@ def checkpoint_name(work: str, config: WorkerConfig, num_examples: int) -> str:
     """Return a name that changes with the settings and the opt-outs, even if the data has no stamp."""
     listed = file_of(config.data.opt_out.expanduser()) if config.data.opt_out else None
     listed_at = listed.stat().st_mtime_ns if listed and listed.exists() else 0
-    unset = {key for key in ("split_column", "include", "exclude") if not getattr(config.data, key)}  # 0.7.0 lacks them
-    unset |= _OF_IDENTIFIERS - config.data.model_dump(exclude_defaults=True).keys()
     settings = config.model_dump_json(
         include={"model": True, "data": True, "policy": {"privacy"}},
-        exclude={"model": _PLACEMENT, "data": unset | _UNTRAINED},
+        exclude={"model": _PLACEMENT, "data": migrate.omitted_from_checkpoint_name(config.data) | _UNTRAINED},
     )
     return hashlib.sha256(f"{work} {num_examples} {listed_at} {settings}".encode()).hexdigest()
 

@@ -60,7 +60,6 @@ from raflora.worker.data.site.splitting import SiteHistory, SiteSplit, split_rec
 from raflora.worker.data.site.summary import Split, TextLengths, summary_of
 from raflora.worker.data.source import Role, Source
 from raflora.worker.readers.review_status import drop_rejected
-from raflora.worker.readers.rows import ClassName as ClassName  # noqa: PLC0414 # earlier releases offered it here
 from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
 from raflora.worker.readers.spool import spooled
 from raflora.worker.site_state.egress import has_sent_results

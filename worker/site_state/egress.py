@@ -31,7 +31,7 @@ NOISED = "; noised counts"
 _PRIVATE_ONES = (PRIVATE, MASKED_PRIVATE)
 _RESULTS = ("update", "evaluation")
 _DAY = timedelta(days=1)
-# An entry also starts at its first two keys: a log of an earlier release can hold an entry directly after a torn one.
+# An entry also starts at its first two keys: it may directly follow a torn one.
 _BOUNDARY = re.compile(rb'\n|(?=\{"attempt": \d+, "digest": ")')
 
 
@@ -113,7 +113,7 @@ def is_private(entry: Mapping[str, Any]) -> bool:
 
 
 def has_legacy_budget(state_dir: Path) -> bool:
-    """Return whether the site has joined with a budget but without noised counts, as all sites up to 0.5.0 did."""
+    """Return whether the site has joined with a budget but without noised counts."""
     entries = read_entries(state_dir)[0]
     joins = "".join(entry["words"] for entry in entries if entry["kind"] == "join")
     return NOISED not in joins and (CLAIMS_BUDGET in joins or any(map(is_private, entries)))

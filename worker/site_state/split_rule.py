@@ -12,6 +12,7 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from raflora.common.system.durable import write_durably
+from raflora.worker.migrate import EARLIER_SPLIT_RULE
 from raflora.worker.readers.rows import DataError
 from raflora.worker.site_state import egress
 
@@ -27,7 +28,7 @@ class SplitMethod(StrEnum):
     """What decides a record's side."""
 
     STABLE = "stable"  # its person, or else its input
-    LEGACY = "legacy"  # what did in 0.5.0: its row number, or in a private federation its cells as they are stored
+    LEGACY = "legacy"  # its row number, or in a private federation its cells as they are stored
 
 
 class Use(IntEnum):
@@ -43,19 +44,19 @@ class SplitRule:
     """The rule of one site."""
 
     method: SplitMethod = SplitMethod.STABLE
-    min_holdout: float = 0.0  # what sites of releases up to 0.11.0 have in place of `also_held`
+    min_holdout: float = 0.0  # the share that fills up a small site's test split, in a rule without `also_held`
     max_holdout: float = 1.0  # trains on one person or input at a site where `data.holdout` would hit all
     with_answers: bool = False  # a text's input includes its answer, so that one instruction may serve many records
     task: str = ""  # which decides what a record's input is
     data_digest: str = ""  # of both sides of a legacy split, which holds only for the data that it was made of
     changed_digest: str = ""  # the same for the data that was loaded last, if that is other data
     key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)  # of the used records' digests
-    reads_documents: bool = True  # the default of data.documents; releases up to 0.6.0 read a .txt file by line
-    has_topics: bool = True  # "training" in a part's name may be a topic; at an older site it always names the split
-    reads_marks: bool = True  # worker/readers/split_marks.py; an older site keeps its records, and is warned instead
+    reads_documents: bool = True  # the default of data.documents; False: a .txt file is read by line
+    has_topics: bool = True  # "training" in a part's name may be a topic; False: it always names the split
+    reads_marks: bool = True  # worker/readers/split_marks.py; False: the site is warned instead
     also_held: tuple[float, ...] = ()  # the hashes that fill up a small site's test split to `data.holdout`
     spares_facts: bool = False  # only `also_held` is held out, while the site is small and has the default share
-    replaces_identifiers: bool = True  # the default of data.replace_identifiers; an older site keeps its records
+    replaces_identifiers: bool = True  # the default of data.replace_identifiers
     has_read_identifiers: bool = False  # the site has loaded its records without replacing them
 
     @property
@@ -65,22 +66,20 @@ class SplitRule:
 
 
 _RULE = TypeAdapter(SplitRule)
-_OLDER_SITE = {
-    "reads_documents": False,
-    "has_topics": False,
-    "reads_marks": False,
-}
-_OLDER_SITE |= {"replaces_identifiers": False, "has_read_identifiers": True}
 
 
 def read_rule(state_dir: Path) -> SplitRule:
     """Return the stored rule, or else the rule that this site starts with. Raises DataError if it is lost."""
     try:
-        return _RULE.validate_python({**_OLDER_SITE, **json.loads((state_dir / FILE).read_bytes())})
+        return _RULE.validate_python({**EARLIER_SPLIT_RULE, **json.loads((state_dir / FILE).read_bytes())})
     except FileNotFoundError:
         if not (state_dir / USED_FILE).exists():
             has_joined = any(entry["kind"] == "join" for entry in egress.read_entries(state_dir)[0])
-            return _RULE.validate_python({"method": SplitMethod.LEGACY, **_OLDER_SITE}) if has_joined else SplitRule()
+            return (
+                _RULE.validate_python({"method": SplitMethod.LEGACY, **EARLIER_SPLIT_RULE})
+                if has_joined
+                else SplitRule()
+            )
     except (OSError, ValueError, TypeError):
         pass
     raise DataError(

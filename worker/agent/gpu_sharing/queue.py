@@ -133,7 +133,6 @@ class Ticket:
 
 
 def _write(file: int, claim: Claim, *, polled_at: float) -> None:
-    # The time has its own line, because workers of earlier releases read the first line and reject unknown keys.
     content = f"{json.dumps(asdict(claim))}\n{polled_at:020.3f}\n".encode()
     os.pwrite(file, content, 0)
     os.ftruncate(file, len(content))
@@ -147,8 +146,7 @@ def _claim_in(path: Path, now: float | None = None) -> Claim | None:
         except BlockingIOError:
             with suppress(ValueError, TypeError):
                 claim, _, polled_at = file.read(_MOST_BYTES).partition(b"\n")
-                # Workers of earlier releases write no time, and are never passed over.
-                if now is None or not polled_at or now - float(polled_at) <= SILENT_SECONDS:
+                if now is None or now - float(polled_at) <= SILENT_SECONDS:
                     return Claim(**json.loads(claim))
             return None
         if path.name != _HOLDER:

@@ -89,8 +89,6 @@ class DeviceScheduler:
                 elif self._tickets and self._release_task is None:
                     self._release_task = asyncio.create_task(self._release_when_wanted(free))
 
-    one = acquire  # the name in release 0.3.0
-
     def read(self) -> list[Reading]:
         """Return the time-sharing metrics for the site's Prometheus. Called from another thread."""
         return readings_of(self._devices, _name_of(self._config)) if self._devices and self._config else []

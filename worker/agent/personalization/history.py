@@ -18,6 +18,7 @@ from raflora.common.system.durable import write_durably
 from raflora.worker.agent.messages import Blob, FinalAdapter, Task, TaskKind
 from raflora.worker.agent.personalization.recipe import without_skew
 from raflora.worker.config import CUSTOM, DataConfig, WorkerConfig
+from raflora.worker.migrate import current_history
 from raflora.worker.readers.source_digest import content_digest
 from raflora.worker.site_state.split_rule import USED_FILE
 from raflora.worker.trainer_protocol import EvaluationPlan, Load
@@ -161,7 +162,7 @@ def begin(state_dir: Path, federation: Federation) -> None:
 def read_history(state_dir: Path) -> TrainingHistory | None:
     """Read the history. Return None if the file is missing or corrupt, in which case nothing can be resumed."""
     try:
-        content = (state_dir / WORK / _FILE).read_bytes().replace(b'"core_beside":', b'"extra_core_rank":')  # of 0.4.0
+        content = current_history((state_dir / WORK / _FILE).read_bytes())
         past = _codec().validate_json(content)
         return _with_settings(past, located_in_state(json.loads(past.federation.load.config_json), state_dir))
     except (OSError, ValueError):

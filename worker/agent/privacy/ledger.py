@@ -32,7 +32,7 @@ FILE = "privacy.json"
 COUNT = "count"  # these two are the queries of the noised counts (counts.py)
 TEST_COUNT = "test count"
 _FORMAT = 1
-_SHARED_FORMAT = 2  # of a file that only names the shared ledger; earlier releases refuse it
+_SHARED_FORMAT = 2  # of a file that only names the shared ledger
 _FOR_THE_OWNER = 0o600
 _WHAT_TO_DO = (
     f"Training under policy.privacy is blocked until the latest {FILE} is restored. If it is lost, "
@@ -108,7 +108,7 @@ def unit_of_ledger(entries: Sequence[LedgerEntry], config: WorkerConfig) -> Priv
         raise PolicyRefused(
             f"site policy: the privacy ledger is per {fixed}; set data.group_column or data.group_by to that again"
         )
-    # 0.5.0 did not name the groups, but a noised sum of it has a digest of the settings that did.
+    # An entry may not name its groups, but that of a noised sum has a digest of the settings that did.
     earlier = {each.split for each in entries if each.split and not each.unit}
     return now if earlier <= {settings_digest(config.data)} else PrivacyUnit("group")
 

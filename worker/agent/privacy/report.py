@@ -110,7 +110,7 @@ def _unit_of(entries: Sequence[LedgerEntry], of_settings: PrivacyUnit) -> Privac
     if not all(each.per_person for each in entries):
         return PrivacyUnit()
     named = [PrivacyUnit(each.unit, each.group_by) for each in entries if each.unit]
-    if not named:  # 0.5.0 did not record what the groups are
+    if not named:  # the entries do not say what the groups are
         return PrivacyUnit("group") if entries and of_settings.kind == "record" else of_settings
     if of_settings.group_by and all(one.group_by == of_settings.group_by for one in named):
         return of_settings  # the site may have confirmed since that these groups are persons
@@ -118,7 +118,7 @@ def _unit_of(entries: Sequence[LedgerEntry], of_settings: PrivacyUnit) -> Privac
 
 
 def _of_legacy_split(state_dir: Path, entries: Sequence[LedgerEntry]) -> tuple[str, ...]:
-    """Return what the budget of a site that joined with 0.5.0 or earlier does not cover."""
+    """Return what the budget of a site with the legacy split does not cover."""
     with suppress(DataError):  # the worker reports it
         if any(each.is_count for each in entries) and not (state_dir / RULE_FILE).exists():
             return ()  # a custom training script makes its own split

@@ -6,7 +6,7 @@ The calls block and never contact the coordinator. docs/reference/protocol.md de
 import json
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
@@ -14,7 +14,6 @@ from pathlib import Path
 import structlog
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.lora.training_plan import fields_after
 from raflora.common.secure_aggregation.crypto import public_of
 from raflora.common.secure_aggregation.messages import (
     BALANCES_SITES,
@@ -59,13 +58,20 @@ from raflora.worker.agent.secure_aggregation.vector import KeptTraining, write_v
 from raflora.worker.config import SitePolicy
 
 _VECTOR = "masked-update"
-# Plan fields that 0.5.0 lacks. The roster's digest covers them, or what follows from them, if all members know them.
-_COMPARED_IN_ROSTER = fields_after("0.5.0")
-# Plan fields that members compare only in a federation with core matrices, because earlier releases lack them. In any
-# other, none can isolate a site: a frozen head is replaced by noise (vector.py), and the rest concerns only the cores.
-_COMPARED_WITH_CORES = fields_after("0.3.0") - _COMPARED_IN_ROSTER
-# Plan fields that 0.7.0 lacks. A member's offer says what it has done about them.
-_MARKED_IN_OFFER = fields_after("0.7.0")
+# The fields that members compare by the plan's digest. The roster or the offers cover what follows from others.
+_COMPARED_IN_EVALUATION = ("method", "max_new_tokens", "match", "max_examples")
+_COMPARED: tuple[str, ...] = (
+    "learning_rate",
+    "local_steps",
+    "local_epochs",
+    "batch_size",
+    "weight_decay",
+    "max_grad_norm",
+)
+_COMPARED += ("warmup_steps", "freezes_lora_A", "lora_dropout")
+# Without core matrices, none of these can isolate a site: a frozen head is replaced by noise (vector.py).
+_COMPARED_WITH_CORES = ("freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name")
+_COMPARED_WITH_MUON = ("uses_moments", "epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon")
 
 log = structlog.get_logger()
 
@@ -99,20 +105,15 @@ class Participant:
     def plan(self) -> str:
         """The digest of the training or evaluation plan, which must be the same for all members."""
         task = self.task
-        left_out = (
-            "seed",
-            "metric",
-            "answer_metric",
-            *_COMPARED_IN_ROSTER,
-            *(() if self.has_cores else _COMPARED_WITH_CORES),
-        )
-        plan = task.evaluation if task.kind is TaskKind.EVALUATE else task.plan
-        received = {name: value for name, value in asdict(plan).items() if name not in left_out}
+        if task.kind is TaskKind.EVALUATE:
+            received = {name: getattr(task.evaluation, name) for name in _COMPARED_IN_EVALUATION}
+        else:
+            has_muon = task.kind is TaskKind.TRAIN and task.plan.uses_adapter_muon
+            names = _COMPARED + _COMPARED_WITH_CORES * (self.has_cores or has_muon) + _COMPARED_WITH_MUON * has_muon
+            received = {name: getattr(task.plan, name) for name in names}
         received |= {"max_change": task.max_change, "discarded": task.discarded_rounds} if self.has_cores else {}
         received |= {} if task.continues_round is None else {"continues": True, "discarded": task.discarded_rounds}
         received |= {"skips": True} if task.kind is TaskKind.TRAIN and task.plan.skips_rounds else {}
-        if task.kind is TaskKind.TRAIN and task.plan.uses_adapter_muon:  # no earlier release takes part
-            received |= {name: value for name, value in asdict(plan).items() if name not in ("seed", *_MARKED_IN_OFFER)}
         if (request := task.sum_request) is not None and task.kind is not TaskKind.EVALUATE:
             received |= {"sum": [request.query, sha256(request.whitening).hexdigest(), task.adapter.digest]}
         return sha256(json.dumps(received, sort_keys=True).encode()).hexdigest()
@@ -172,8 +173,8 @@ class Participant:
         target = self.state_dir / _VECTOR
         if self.task.kind is TaskKind.TRAIN:
             trained = replace(trained, omitted_modules=self._omitted_token_layers())
-            # After an upgrade, the same changes may be rounded to other words. A stored sketch is never reused,
-            # because that of 0.6.0 holds token layers.
+            # After an upgrade, the same changes may be rounded to other words. A stored vector of a sketch is never
+            # reused, because it may hold token layers.
             if kept.vector and target.exists() and digest_of_file(target) == kept.vector:
                 return target
         if write_vector(target, trained, kept, self.roster, frozenset(self._sealed)):
@@ -191,7 +192,7 @@ class Participant:
         if exposed and (self.freezes_token_layers or self.client_id in exposed):
             raise PolicyRefused(
                 f"secure aggregation: too few sites train the token layers to hide those of {', '.join(exposed)}, "
-                "which cannot leave them out; upgrade these workers, or set policy.may_train_token_layers = false there"
+                "which cannot leave them out; set policy.may_train_token_layers = false there"
             )
         if not self.freezes_token_layers:
             log.info("the token layers are left out, because too few sites train them", round=self.task.round)

@@ -18,8 +18,7 @@ from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.secure_aggregation.secrets import Secrets
 
 FILE = "masked.json"
-_FORMAT = 1
-_FORMAT_WITH_CHECKSUMS = 2  # releases up to 0.8.8 must not read it, since they would not recognize these updates
+_FORMAT = 2  # format 1 differs only in that no update is named by a checksum
 _FOR_THE_OWNER = 0o600
 _AS_HEX = ("channel_key", "mask_key", "shares")
 
@@ -57,7 +56,7 @@ def read(state_dir: Path) -> Record:
     path = state_dir / FILE
     try:
         content = json.loads(path.read_bytes())
-        if content["format"] not in (_FORMAT, _FORMAT_WITH_CHECKSUMS):
+        if content["format"] not in (1, _FORMAT):
             raise ValueError(f"format {content['format']!r} is unknown to this version")
         present = content["present"]
         past = tuple(
@@ -135,8 +134,7 @@ def _trained_updates(sums: Iterable[PastSum | Secrets]) -> list[str]:
 def _write(state_dir: Path, record: Record) -> None:
     present = None if record.present is None else _secrets_to_json(record.present)
     past = [[p.attempt.manifest_digest, p.attempt.round, p.attempt.attempt, p.update] for p in record.past]
-    version = _FORMAT_WITH_CHECKSUMS if any(is_checksum(each.update) for each in record.sums) else _FORMAT
-    content = {"format": version, "present": present, "past": past}
+    content = {"format": _FORMAT, "present": present, "past": past}
     write_durably(state_dir / FILE, json.dumps(content).encode(), mode=_FOR_THE_OWNER)
 
 

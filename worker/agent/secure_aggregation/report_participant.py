@@ -20,6 +20,7 @@ from raflora.worker.agent.secure_aggregation.participant import Participant
 from raflora.worker.agent.secure_aggregation.record import RecordDamaged
 from raflora.worker.agent.secure_aggregation.secrets import agree_on_sharers
 from raflora.worker.agent.secure_aggregation.vector import masked_wide_words
+from raflora.worker.migrate import fixed_parts_in
 
 GROUPS = "sum-groups.json"  # the tag of this site's group, by manifest and fixed part
 _MAX_EXAMPLES = "evaluation.max_examples"  # stored with the tags: it selected the records of the groups' first sum
@@ -87,8 +88,7 @@ class ReportParticipant(Participant):
         return tags
 
     def _fixed_parts(self) -> dict[str, tuple[float, ...]]:
-        stored = _read(self.state_dir / _VALUES)
-        latest = stored.get("fixed", stored.get("values", {}))  # earlier releases keep only the latest sum's values
+        latest = fixed_parts_in(_read(self.state_dir / _VALUES))
         return {name: tuple(values) for name, values in latest.items() if name in FIXED}
 
     @cached_property

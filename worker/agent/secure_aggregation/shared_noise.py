@@ -40,5 +40,5 @@ def warn_of_unconfirmed_sum(member: Member) -> None:
     effect = "adds the whole noise" if member.needs_confirmation else "relies on the coordinator"
     log.warning(
         f"this sum has no consistency round, so this site {effect}",
-        why="the coordinator or a worker is of an earlier release, or the federation has no certificates",
+        why="the coordinator or a member does not offer it, or the federation has no certificates",
     )

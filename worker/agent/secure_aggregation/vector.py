@@ -244,7 +244,7 @@ def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Ros
     sizes = [segment_words(update.spec, bounds, is_narrow=is_narrow) * WORD_BYTES for bounds in update.segments]
     sizes[0] += wide_core_bytes(update.spec, trained.core_rank) * roster.has_wide_cores
     ends = [sum(sizes[:place]) for place in range(len(sizes))]  # each segment's next write offset
-    # A frozen head's sum would otherwise be the head update of the one site whose older worker still trains it. Nobody
+    # A frozen head's sum would otherwise be the head update of a site that was told to train it. Nobody
     # can remove this noise, because the channel key is the only secret that is never shared.
     head_noise = [MaskStream(b"frozen head" + kept.channel_key, 0)] if trained.freezes_head else []
     target.unlink(missing_ok=True)  # some file systems flush a truncated and rewritten file immediately

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import structlog
 
-from raflora.common.reports.answer_scores import EXACT_MATCH, legacy_vector, scores_from
+from raflora.common.reports.answer_scores import scores_from
 from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.worker.agent.guard.counts_release import sums_to_send
 from raflora.worker.agent.guard.policy import PolicyRefused
@@ -41,12 +41,8 @@ async def score_answers(site: TaskContext, *, is_noised: bool = False, per_perso
     async with site.trainer("evaluate", "scoring answers") as trainer:
         found = await trainer.evaluate(request, site.on_progress)
     site.worker.meter.done(task)
-    scores = scores_from(found.sums[ANSWER_SCORES])
-    for score in scores:
+    for score in scores_from(found.sums[ANSWER_SCORES]):
         figures = {"before": score.before.value, "after": score.after.value, "constant_answer": score.baseline}
         known = {name: round(value, 3) for name, value in figures.items() if value is not None}
         log.info("scored answers", metric=score.metric, records=score.num_records, **known)
-    if plan.answer_metric:
-        return found
-    metric = scores[0].metric if scores and not is_noised else EXACT_MATCH  # no noise would cover the choice
-    return replace(found, sums={ANSWER_SCORES: legacy_vector(found.sums[ANSWER_SCORES], metric)})
+    return found

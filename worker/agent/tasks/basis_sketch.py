@@ -16,7 +16,7 @@ from raflora.worker.agent.tasks.kinds import Description, Summand, UploadKind
 from raflora.worker.site_state import egress
 from raflora.worker.trainer_protocol import Sketch
 
-# Not "sketch.safetensors", in which releases up to 0.6.0 left a sketch that includes the token layers.
+# Not "sketch.safetensors", which in a state folder may hold a sketch that includes the token layers.
 _FILE = "basis-sketch.safetensors"
 
 log = structlog.get_logger()

@@ -101,8 +101,7 @@ class Training(UploadKind):
         trained_cores = True
         if self._has_extra_core:
             trained_cores = await asyncio.to_thread(has_trained_cores, self._path, site.update_layout)
-        may_say = self._has_extra_core or site.terms.sums_reports  # any other federation may have older workers
-        has_loss = not may_say or "train_loss" in reported_metrics(site.policy, done.trained.metrics)
+        has_loss = "train_loss" in reported_metrics(site.policy, done.trained.metrics)
         num_examples = reported_examples(site.policy, done.trained.num_examples)
         return Summand(done.update.digest, num_examples, trained_cores, has_loss, site.terms.sends_moments)
 
@@ -249,7 +248,7 @@ class Training(UploadKind):
         site = self._site
         task = site.task
         budget = site.policy.privacy
-        stamp = self._stamp if task.plan.recipe.drift_includes_slice else ""  # older recipes have files without it
+        stamp = self._stamp if task.plan.recipe.drift_includes_slice else ""
         drift = DriftStore(site.state_dir, site.terms, task, stamp)
         corrects_drift = task.plan.corrects_drift and self._has_extra_core and budget is None
         if corrects_drift:

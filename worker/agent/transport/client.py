@@ -342,7 +342,7 @@ class CoordinatorClient:
         return (await self._answer(self._connection.federation.FailTask(request, timeout=self._rpc_seconds))).will_retry
 
     async def report_gain(self, shares: Mapping[str, float], kept: str, metric_name: str = "") -> None:
-        """Report this site's gain over local-only training. Raises ProtocolTooOld if the coordinator is too old."""
+        """Report this site's gain over local-only training."""
         request = wire.gain_request(shares, kept, metric_name)
         request.client_id = self._me["client_id"]
         request.enrol_key = self._me["enrol_key"]

@@ -7,7 +7,6 @@ from typing import Any
 
 from raflora.worker.readers.decoding import decoded
 from raflora.worker.readers.layouts import CONTEXT_NAMES, PROMPT_NAMES, RESPONSE_NAMES
-from raflora.worker.readers.layouts import MESSAGES_NAMES as MESSAGES_NAMES  # noqa: PLC0414 # a released name
 from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.person_ids import subject_of
 from raflora.worker.readers.review_status import is_review_status

@@ -14,7 +14,7 @@ from raflora.common.lora.target_range import target_range
 from raflora.common.tasks import SEQ2SEQ, Input, Target
 from raflora.common.text.languages import spelling_among
 from raflora.worker.config import DataConfig
-from raflora.worker.data.columns import checks, contents
+from raflora.worker.data.columns import contents
 from raflora.worker.data.columns.alignment import aligned, leading_rows
 from raflora.worker.data.columns.checks import (
     CAUSAL_LM,
@@ -48,9 +48,6 @@ from raflora.worker.readers.names import normalize_name, numbered
 from raflora.worker.readers.rows import DataError, Row, by_file, is_null, parse_literal, unsaved_formulas, unwrapped
 from raflora.worker.readers.split_marks import split_in_cell
 
-# Earlier releases offered these names here.
-TEXTS = checks.TEXTS
-IMAGES = checks.IMAGES
 _SAMPLE = 1000  # records from which settings are suggested
 _NEEDED = {"text_column", "text_pair_column", "label_column", "prompt_column", "context_column", "response_column"}
 _NEEDED |= {"audio_column", "chosen_column", "rejected_column", "reasoning_column"}

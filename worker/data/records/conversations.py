@@ -41,10 +41,6 @@ _WEIGHT = "weight"  # a column in the formats of fine-tuning services
 _SHOWN = 60  # characters of a value shown in a message
 
 
-class AmbiguousTemplate(DataError):
-    """An error for a chat template in which the assistant's turns cannot be distinguished from the rest."""
-
-
 @dataclass(frozen=True)
 class Instruction:
     """A prompt and the expected response."""
@@ -92,14 +88,6 @@ class ChatTemplate(Protocol):
 
         Raises DataError if the template rejects the turns.
         """
-
-
-@dataclass(frozen=True)
-class RenderedConversation:
-    """A conversation rendered as one text."""
-
-    text: str
-    target_spans: tuple[tuple[int, int], ...]  # character ranges of the target turns, including their end markers
 
 
 def check_language_settings(config: DataConfig) -> None:
@@ -245,30 +233,6 @@ def read_main_columns(row: Row, config: DataConfig, kind: str) -> Record:
     if config.chat:
         return Conversation((Message(USER, prompt), Message(ASSISTANT, response)))
     return Instruction(prompt, response)
-
-
-def render(conversation: Conversation, template: ChatTemplate, where: str) -> RenderedConversation:
-    """Render a conversation as one text, for programs of earlier releases. Training uses `rendering.render_answers`.
-
-    Raises AmbiguousTemplate if the template renders earlier turns differently when more turns follow.
-    """
-    messages = conversation.messages
-    full = template(messages, add_generation_prompt=False)
-    target_spans = []
-    for number in conversation.answers:
-        before = template(messages[:number], add_generation_prompt=True)
-        is_last = number == len(messages) - 1
-        until = full if is_last else template(messages[: number + 1], add_generation_prompt=False)
-        if not full.startswith(before) or not full.startswith(until) or len(before) >= len(until):
-            raise AmbiguousTemplate(
-                f"{where}: the chat template renders message {number + 1} and earlier ones differently when more "
-                "follow, so the assistant's turns cannot be identified; put a chat_template.jinja that "
-                "marks them with {% generation %} and {% endgeneration %} into the model's folder, or use "
-                "conversations of one question and one answer"
-            )
-        # The line break that many templates add after a turn is not part of the assistant's output.
-        target_spans.append((len(before), max(len(before) + 1, len(until.rstrip()))))
-    return RenderedConversation(full, tuple(target_spans))
 
 
 def prompt_for(row: Row, config: DataConfig, *, may_lack: bool = False) -> str:

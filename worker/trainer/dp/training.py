@@ -28,8 +28,6 @@ from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report, TrainingOptions, WorkOutcome, check_finite, frozen_by_plan, train
 from raflora.worker.trainer_protocol import Privacy
 
-LEAST_TRIED = 2  # a name of earlier releases; dp/trial.py has the examples that are tried
-
 
 def training_for(privacy: Privacy | None, data: LocalData) -> Callable[..., WorkOutcome]:
     """Return the training function: `train`, or its DP-SGD equivalent. Raises NotPrivate for packed records."""

@@ -31,7 +31,7 @@ class DriftCorrection(TrainerCallback):
 
     def restore(self, saved: Mapping[str, torch.Tensor]) -> None:
         """See Resumable."""
-        self._added = float(saved.get("drift/added", 0.0))  # recipe 5's checkpoints up to 0.8.5 lack it
+        self._added = float(saved.get("drift/added", 0.0))
 
     def undo(self) -> None:
         """Remove what was added, so that the cores hold only the site's own steps."""

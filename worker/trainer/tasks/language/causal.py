@@ -207,12 +207,6 @@ class LanguagePreparation:
             mixes_records=is_packed and len(sources) > num_records,
         )
 
-    def fitting(self, rows: Sequence[Row], *, is_training: bool) -> tuple[list[Example], TextLengths]:
-        """Return each record's last example, or an empty one, for programs of earlier releases."""
-        tally = Tally()
-        last = [own[-1] if own else {} for own in self.fit_each(rows, tally, is_training=is_training)]
-        return last, tally.lengths(self.max_length)
-
     @property
     def max_length(self) -> int:
         """The most tokens of an example."""

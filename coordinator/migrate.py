@@ -1,0 +1,96 @@
+"""What earlier releases of the coordinator stored, in today's form, and the oldest worker that it still serves.
+
+Everything here applies on reading. No journal or manifest is rewritten, since sites key their privacy protections by
+the manifest's digest.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, TypeVar
+
+from raflora.common.reports import answer_scores
+from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, STOPPED, VALID_JSON, AnswerScore
+from raflora.common.reports.sums import LEAKAGE
+from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
+from raflora.coordinator.federation.events import Event, RoundOpened
+from raflora.coordinator.federation.rounds import FIRST_REQUESTED_ATTEMPT, Contribution, Kind, OpenRound, RoundRecord
+from raflora.coordinator.federation.small_sites import rounds_covered
+from raflora.coordinator.federation.state import State
+
+_Round = TypeVar("_Round", RoundOpened, OpenRound)
+
+OLDEST_WORKER = "0.11.0"
+
+# Settings that older manifests lack. They are omitted at these values, so that an older federation keeps its digest.
+OMITTED_SETTINGS: Mapping[tuple[str, str], Any] = {
+    ("model", "prefer_chat"): False,
+    ("adapter", "download"): "slice",
+    ("adapter", "remainder"): "coarse",
+    ("adapter", "transfer"): "values",
+    ("adapter", "core"): False,
+    ("adapter", "core_merge"): "mean",
+    ("adapter", "bases"): "random",
+    ("adapter", "head"): "trained",
+    ("rounds", "passes"): None,
+    ("training", "optimizer"): "adamw",
+    ("training", "core_optimizer"): "adamw",
+    ("training", "drift_correction"): False,
+    ("training", "epoch_parts"): 1,
+    ("training", "freeze_token_layers"): False,
+    ("training", "replay"): False,
+    ("aggregation", "momentum"): 0.0,
+    ("aggregation", "masked"): False,
+    ("aggregation", "secure_reports"): False,
+    ("aggregation", "wide_cores"): False,
+    ("aggregation", "step_weights"): False,
+    ("aggregation", "epsilon"): None,
+    ("aggregation", "private_step"): "normalized",
+    ("aggregation", "min_organisations"): MIN_ORGANISATIONS,
+    ("aggregation", "max_change"): None,
+}
+OMITTED_OF_WARM_START = ("chat_template", "is_reference")  # likewise, if they are unset
+
+
+def current_event(event: Event) -> Event:
+    """Return a journal's event in today's form."""
+    return _with_quantity(event) if isinstance(event, RoundOpened) else event
+
+
+def current_state(state: State) -> State:
+    """Return a snapshot's state in today's form."""
+    return state if state.open is None else replace(state, open=_with_quantity(state.open))
+
+
+def may_lack_claims(state: State) -> bool:
+    """Return whether a snapshot may come from a release that kept only each client's latest privacy claim."""
+    assignments = state.open.assignments if state.open else ()
+    has_any = any(record.claims for record in state.history) or any(each.claim for each in assignments)
+    has_any = has_any or bool(state.head and state.head.claims)
+    return not has_any and any(client.profile.privacy for client in state.clients.values())
+
+
+def stored_scores(
+    values: Sequence[float], noise_variance: float | None = None, headline: str = ""
+) -> list[AnswerScore]:
+    """Return `scores_from` for stored sums. Those of 0.7.0 have no baselines, and count each record for one metric."""
+    if len(values) == answer_scores.SIZE:
+        return answer_scores.scores_from(values, noise_variance, headline)
+    totals = dict(zip(answer_scores.PLACES, values, strict=False))
+    by_metric = {name: totals[name, answer_scores.RECORDS] for name in (EXACT_MATCH, FIELD_F1, ROUGE_L)}
+    counts = dict(sorted(by_metric.items(), key=lambda each: -each[1]))
+    counts |= {VALID_JSON: counts[FIELD_F1], STOPPED: sum(counts.values())}
+    return answer_scores.scores_of(totals, counts, noise_variance)
+
+
+def own_examples(state: State, record: RoundRecord, contribution: Contribution) -> int:
+    """Return an update's examples without the factor for skipped rounds, which earlier releases stored with them."""
+    update = contribution.update
+    if update.rounds_covered is not None:
+        return update.num_examples
+    return round(update.num_examples / rounds_covered(state, record.training, contribution.client_id))
+
+
+def _with_quantity(opened: _Round) -> _Round:
+    """Restore the quantity of a leakage test, which releases up to 0.11.0 stored only as the attempt number."""
+    is_leakage_test = opened.kind is Kind.EVALUATE and opened.attempt >= FIRST_REQUESTED_ATTEMPT and not opened.quantity
+    return replace(opened, quantity=LEAKAGE) if is_leakage_test else opened
