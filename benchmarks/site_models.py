@@ -155,7 +155,8 @@ def _federated(bed: Testbed, kind: str, words: Sequence[str]) -> dict[str, Any]:
 
 def _personalized(bed: Testbed, site: SimulatedClient, received: SiteAdapter, stage: Stage) -> dict[str, Any]:
     few = site.validation[: max(_MIN_CHOOSING, ceil(_CHOOSING_SHARE * site.num_examples))]
-    choice, found = SimulatedSite(bed.work, replace(site, validation=few)).personalize(received, stage, None)
+    local = SimulatedSite(bed.work, replace(site, validation=few), uses_flashcards=True)
+    choice, found = local.personalize(received, stage, None)
     return {
         **_figures(bed, site, found[choice.kept]),
         "global": _figures(bed, site, received),

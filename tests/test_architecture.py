@@ -298,7 +298,9 @@ def test_a_second_importer_of_moments_is_caught() -> None:
     moments = parse("worker/trainer/moments_and_sketches/whitening.py", "")
     line = "from raflora.worker.trainer.moments_and_sketches.whitening import InputWhitening"
     assert len(_sentences(rules.importer_breaches([moments, parse("worker/trainer/training.py", line)]))) == 1
-    assert not _sentences(rules.importer_breaches([moments, parse("worker/trainer/handlers/moments_and_sketches.py", line)]))
+    assert not _sentences(
+        rules.importer_breaches([moments, parse("worker/trainer/handlers/moments_and_sketches.py", line)])
+    )
 
 
 def test_two_assignments_on_a_line_are_caught_unless_they_depend_on_each_other() -> None:

@@ -36,6 +36,7 @@ from raflora.simulation.clients.local_work import (
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.data.prepare import PreparedExperiment
+from raflora.worker.adapter_files.prompting import prompt_format_of
 from raflora.worker.data.facts import Dialogue
 from raflora.worker.data.flashcards import MAX_RECORDS, flashcards_of
 from raflora.worker.data.loading import Example
@@ -256,7 +257,8 @@ class TorchWork:
         if (key := examples.tobytes()) not in self._decks:
             cards = flashcards_of(self._dialogues_of(examples)) if len(examples) <= MAX_RECORDS else ()
             tokenizer = getattr(self._examples.collator, "tokenizer", None)
-            self._decks[key] = deck_of(cards, self._model, tokenizer, self._examples.preprocessing)
+            used = self._examples.preprocessing
+            self._decks[key] = deck_of(cards, self._model, tokenizer, used, prompt_format_of(used))
         return self._decks[key]
 
     def _dialogues_of(self, examples: Indices) -> list[Dialogue]:

@@ -1,4 +1,4 @@
-"""What scores and flashcards need to know of a site's records, apart from their examples. None of it leaves the site."""
+"""What scores and flashcards need to know of a site's records, beside the examples. None of it leaves the site."""
 
 import json
 from collections.abc import Mapping, Sequence

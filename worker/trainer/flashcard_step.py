@@ -14,7 +14,7 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import TrainerCallback, TrainerState, TrainingArguments
 
 from raflora.common.reports.preprocessing import Preprocessing
-from raflora.worker.adapter_files.prompting import PromptDefaults, PromptFormat, prompt_format_of
+from raflora.worker.adapter_files.prompting import PromptFormat
 from raflora.worker.data.flashcards import Flashcard
 from raflora.worker.data.records.conversations import Conversation, Instruction
 from raflora.worker.data.records.turns import ASSISTANT, THINKING, Message
@@ -60,12 +60,9 @@ def deck_of(
     model: AdaptedModel,
     tokenizer: Any,
     used: Preprocessing | None,
-    *,
-    system_message: str = "",
-    defaults: PromptDefaults | None = None,
+    asked: PromptFormat | None,
 ) -> Deck | None:
     """Return the deck of a site that has cards."""
-    asked = prompt_format_of(used, system_message, defaults)
     return Deck(cards, Tokens(tokenizer, model.folder), asked, used.max_length) if cards and used and asked else None
 
 

@@ -20,6 +20,7 @@ from raflora.worker.trainer.data_loading import (
 )
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS
 from raflora.worker.trainer.dp.trial import needs_single_examples
+from raflora.worker.trainer.flashcard_step import deck_of
 from raflora.worker.trainer.general_chat import can_be_checked, site_chat
 from raflora.worker.trainer.handlers.link import AgentLink
 from raflora.worker.trainer.handlers.session import Session
@@ -117,7 +118,7 @@ def _loaded(session: Session, request: Load, token_layers: tuple[str, ...] | Non
 
 
 def _add_chat(session: Session, request: Load, base_folder: Path) -> None:
-    """Add a chat model's format, and its conversations if the federation uses replay."""
+    """Add a chat model's format, the flashcards, and the conversations if the federation uses replay."""
     config = session.config
     data = session.data
     tokenizer = getattr(session.preparation, "tokenizer", None)
@@ -125,6 +126,8 @@ def _add_chat(session: Session, request: Load, base_folder: Path) -> None:
     session.chat = chat
     session.is_checked = chat is not None and can_be_checked(session.model, tokenizer, base_folder)
     session.questions = site_questions(config.data, session.model, session.preparation, chat)
+    asked = prompt_format_of(data.preprocessing, config.data.system_message, data.prompt_defaults)
+    session.flashcards = deck_of(data.references.flashcards, session.model, tokenizer, data.preprocessing, asked)
     if not request.uses_replay or config.evaluator:
         return
     log_limits(is_chat_model=chat is not None, is_noised=bool(config.policy.privacy or request.order.has_noised_sums))

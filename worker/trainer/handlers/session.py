@@ -14,11 +14,10 @@ from raflora.worker.data.site_records import SiteRecords
 from raflora.worker.trainer.accelerator import limit_memory
 from raflora.worker.trainer.checkpoint_files import CheckpointFiles
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
+from raflora.worker.trainer.flashcard_step import Deck
 from raflora.worker.trainer.general_chat import GeneralChat
 from raflora.worker.trainer.handlers.link import AgentLink, Result
-from raflora.worker.trainer.measuring.evaluation import (
-    EvaluationOptions,
-)
+from raflora.worker.trainer.measuring.evaluation import EvaluationOptions
 from raflora.worker.trainer.measuring.fact_check import Questions
 from raflora.worker.trainer.measuring.generation import first_answer_batch
 from raflora.worker.trainer.measuring.retention import RetentionCheck
@@ -60,6 +59,7 @@ class Session:
     chat: GeneralChat | None = None  # as the site asks; None unless the base model is a chat model
     is_checked: bool = False  # the base model knows that format, so that its answers can be compared
     questions: Questions | None = None
+    flashcards: Deck | None = None
     replay_source: ReplaySource | None = None  # until it has written `replay`
     replay: Conversations | None = None
     checks: dict[str, RetentionCheck] = field(default_factory=dict)  # by the beginning of their prompts

@@ -26,10 +26,7 @@ from raflora.worker.trainer.replay.source import log_missing_teacher
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.time_limit import StopInTime
 from raflora.worker.trainer.training import TrainingOptions, WorkOutcome
-from raflora.worker.trainer_protocol import (
-    Train,
-    Trained,
-)
+from raflora.worker.trainer_protocol import Train, Trained
 
 _WHAT_TO_CHECK = "check that the data contains something to learn (labels, answers within max_length)"
 
@@ -56,6 +53,7 @@ def train_update(session: Session, request: Train, trains: SliceTraining = train
         blocks=blocks,
         decays=request.decays,
         replay=session.replay if plan.uses_replay else None,
+        flashcards=session.flashcards,
         class_counts=session.data.class_counts,
         stop=stop,
         checkpoints=Checkpoints(files) if files else None,
@@ -74,9 +72,7 @@ def train_update(session: Session, request: Train, trains: SliceTraining = train
         update, outcome, micro_batch = session.fit(
             session.training,
             from_the_slice,
-            batch_size=max(
-                1, request.plan.batch_size // session.group.size
-            ),  # `train` rejects a batch that is too small
+            batch_size=max(1, request.plan.batch_size // group.size),  # `train` rejects a batch that is too small
             doing=f"training at LoRA rank {request.lora_rank}",
         )
     except Stopped:
