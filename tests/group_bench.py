@@ -98,9 +98,7 @@ class Alone:
             write_adapter(
                 model, random_adapter(model.spec, rank), scaling=1.0, remainder=remainder_of(model.spec, rank)
             )
-            outcome = train(
-                model, data.train, plan, collator=preparation.collator, memory_batch=None, report=lambda *_: None
-            )
+            outcome = train(model, data.train, plan, collator=preparation.collator, report=lambda *_: None)
             taught[rank, plan] = read_adapter(model), outcome.metrics["train_loss"]
         write_adapter(model, random_adapter(model.spec, RANK), scaling=1.0, remainder=remainder_of(model.spec, RANK))
         tests = TestData(data, preparation, config.data, order.seed)

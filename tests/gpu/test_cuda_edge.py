@@ -19,7 +19,10 @@ from raflora.worker.config import DataConfig, ModelConfig  # noqa: E402
 from raflora.worker.trainer import accelerator  # noqa: E402
 from raflora.worker.trainer.model.adapter import load_model  # noqa: E402
 from raflora.worker.trainer.tasks.task import ModelError  # noqa: E402
-from raflora.worker.trainer.training import train  # noqa: E402
+from raflora.worker.trainer.training import (
+    TrainingOptions,
+    train,  # noqa: E402
+)
 
 pytestmark = [pytest.mark.gpu, pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
@@ -100,8 +103,8 @@ def test_a_model_trains_in_tf32_and_without_a_triton_that_fails(
         examples,
         PLAN,
         collator=collator,
-        memory_batch=4,
         report=lambda *_: precisions.add(torch.get_float32_matmul_precision()),
+        options=TrainingOptions(memory_batch=4),
     )
     assert (precisions, torch.get_float32_matmul_precision()) == ({"high"}, "highest")
 

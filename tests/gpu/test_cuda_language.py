@@ -16,7 +16,10 @@ from raflora.worker.config import DataConfig, ModelConfig  # noqa: E402
 from raflora.worker.data.loading import load_data  # noqa: E402
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, evaluate_by  # noqa: E402
 from raflora.worker.trainer.model.adapter import load_model, write_adapter  # noqa: E402
-from raflora.worker.trainer.training import train  # noqa: E402
+from raflora.worker.trainer.training import (
+    TrainingOptions,
+    train,  # noqa: E402
+)
 from raflora.worker.trainer_protocol import CHOICE, EXACT, GENERATION, EvaluationPlan  # noqa: E402
 
 # Show the warnings that libraries emit on a GPU.
@@ -41,7 +44,14 @@ def test_a_language_model_learns_an_answer_and_gives_it(tmp_path: Path, dtype: A
     tests = TestData(load_data(config, preparation, seed=1, offline=True), preparation, config, seed=1)
     write_adapter(model, initial_adapter(model.spec, 8, seed=5), scaling=1.0)
     plan = dataclasses.replace(PLAN, local_steps=60, learning_rate=2e-2)
-    train(model, tests.data.train, plan, collator=preparation.collator, memory_batch=2, report=lambda *_: None)
+    train(
+        model,
+        tests.data.train,
+        plan,
+        collator=preparation.collator,
+        report=lambda *_: None,
+        options=TrainingOptions(memory_batch=2),
+    )
     pace = EvaluationOptions(memory_batch=4, report=lambda *_: None)
     _, written = evaluate_by(EvaluationPlan(GENERATION, 8, EXACT), model, tests, pace)
     _, chosen = evaluate_by(EvaluationPlan(CHOICE), model, tests, pace)

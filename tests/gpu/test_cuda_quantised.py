@@ -15,7 +15,10 @@ from raflora.worker.config import DataConfig, ModelConfig  # noqa: E402
 from raflora.worker.data.loading import load_data  # noqa: E402
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter  # noqa: E402
 from raflora.worker.trainer.out_of_memory import MicroBatch, OutOfMemory  # noqa: E402
-from raflora.worker.trainer.training import train  # noqa: E402
+from raflora.worker.trainer.training import (
+    TrainingOptions,
+    train,  # noqa: E402
+)
 
 # Show the warnings that libraries emit on a GPU: bitsandbytes warns about layers as narrow as these.
 pytestmark = [pytest.mark.gpu, pytest.mark.torch, pytest.mark.filterwarnings("default")]
@@ -40,7 +43,14 @@ def test_a_quantized_base_model_stays_and_trains_on_the_named_device(tmp_path: P
     for rank in (4, 2):
         start = random_adapter(model.spec, rank)
         write_adapter(model, start, scaling=1.0)
-        train(model, data.train, PLAN, collator=preparation.collator, memory_batch=2, report=lambda *_: None)
+        train(
+            model,
+            data.train,
+            PLAN,
+            collator=preparation.collator,
+            report=lambda *_: None,
+            options=TrainingOptions(memory_batch=2),
+        )
         assert not same(read_adapter(model), start)
     assert {str(parameter.device) for parameter in model.live.parameters()} == {device}
 

@@ -115,7 +115,7 @@ def test_a_blob_that_a_site_uploaded_and_a_sweep_deleted_is_stored_again(tmp_pat
     blobs.keep_delivery(delivery)
     blobs.remove(blobs.set_aside(blobs.digests()))
     blobs.adopt(update, delivery.digest)
-    assert cached.whole_copies(Bucket(URL).objects()[delivery.digest])
+    assert bucket.complete_copies(Bucket(URL).objects()[delivery.digest])
 
 
 def test_a_dropped_delivery_is_deleted_once_its_urls_have_expired(tmp_path: Path, shelf: Shelf) -> None:

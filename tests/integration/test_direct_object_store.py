@@ -229,7 +229,7 @@ async def test_an_update_sent_partly_through_the_coordinator_is_complete_in_the_
     await send(Upload(path, blob, task.lease_token), ada.rpc, retrier_in(tmp_path), Transfers(ada.rpc, shelf.endpoint))
     assert await ada.submit(task, content) is Outcome.ACCEPTED
     stored = bucket.Bucket(f"s3://{BUCKET}/digits").objects(blob.digest)[blob.digest]
-    assert cached.whole_copies(stored)
+    assert bucket.complete_copies(stored)
 
 
 async def test_a_stale_call_does_not_disturb_a_newer_upload(tmp_path: Path, shelf: Shelf, ada: NumpyClient) -> None:

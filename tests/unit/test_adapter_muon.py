@@ -17,7 +17,7 @@ from raflora.worker.trainer.custom.plan_overrides import applying_plan
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
-from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import Privacy
 
 pytestmark = pytest.mark.torch
@@ -38,9 +38,8 @@ def builtin(model, plan, momentum=None):
         EXAMPLES,
         plan,
         collator=default_data_collator,
-        memory_batch=None,
         report=lambda *_: None,
-        momentum=momentum,
+        options=TrainingOptions(momentum=momentum),
     )
 
 
@@ -100,7 +99,7 @@ def test_the_noise_of_dp_sgd_moves_a_factor_no_further_than_muon_does(model):
     for layer in model.layers.values():
         layer.get_base_layer().weight.data *= 0.02  # as in a wide model, Muon's step is far below AdamW's
     plan = replace(PLAN, local_steps=4)
-    options = {"collator": default_data_collator, "memory_batch": None, "report": lambda *_: None}
+    options = {"collator": default_data_collator, "report": lambda *_: None}
     noisy = partial(train_with_dp_sgd, privacy=Privacy(100.0, 1.0, 0.5, 4), **options)
     whole = random_adapter(model.spec, 2)
 

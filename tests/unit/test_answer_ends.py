@@ -61,7 +61,7 @@ def teach(folder: Path) -> Taught:
     data: LocalData = load_data(config, preparation, seed=1, offline=True)
     write_adapter(model, initial_adapter(model.spec, 8, seed=5), scaling=1.0)
     plan = dataclasses.replace(PLAN, local_steps=60, learning_rate=2e-2)
-    train(model, data.train, plan, collator=preparation.collator, memory_batch=None, report=lambda *_: None)
+    train(model, data.train, plan, collator=preparation.collator, report=lambda *_: None)
     return Taught(model, TestData(data, preparation, config, seed=1))
 
 

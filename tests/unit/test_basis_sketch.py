@@ -129,7 +129,7 @@ def test_two_rounds_of_half_an_epoch_train_on_each_example_once(site):
     seen = []
     with model.base.get_input_embeddings().register_forward_pre_hook(lambda _, given: seen.extend(given[0].tolist())):
         for number in (0, 1):
-            train(model, examples, dataclasses.replace(halves, part_number=number), memory_batch=None, **options)
+            train(model, examples, dataclasses.replace(halves, part_number=number), **options)
     assert sorted(seen) == sorted(list(example["input_ids"]) for example in examples)
 
 

@@ -24,7 +24,7 @@ from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.tasks.language import language_trainer
 from raflora.worker.trainer.tasks.language.language_trainer import choose_kernels
 from raflora.worker.trainer.tasks.task import Preparation
-from raflora.worker.trainer.training import Pruning, WorkOutcome, evaluate, train
+from raflora.worker.trainer.training import Pruning, TrainingOptions, WorkOutcome, evaluate, train
 from raflora.worker.trainer_protocol import Diverged, ModelOrder
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
@@ -47,9 +47,8 @@ class Site:
             self.data.train,
             dataclasses.replace(PLAN, **plan),
             collator=self.preparation.collator,
-            memory_batch=memory_batch,
             report=lambda *_: None,
-            pruning=pruning,
+            options=TrainingOptions(memory_batch=memory_batch, pruning=pruning),
         )
         return read_adapter(self.model), outcome
 

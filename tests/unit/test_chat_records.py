@@ -33,6 +33,7 @@ from raflora.worker.trainer.measuring.leakage import measure_leakage
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.registry import task_named
+from raflora.worker.trainer.training import TrainingOptions
 from raflora.worker.trainer_protocol import LOSS, EvaluationPlan, Privacy
 
 pytestmark = pytest.mark.torch
@@ -299,7 +300,14 @@ def test_a_conversation_is_clipped_as_one_by_dp_sgd_and_in_a_noised_sum(tmp_path
 
     train = training_for(Privacy(noise=1e-6, clip=1e-3, sampling_rate=1.0, steps=1), data)
     with register_optimizer_step_pre_hook(note_norm):
-        train(site.model, data.train, PLAN, collator=collator, memory_batch=2, report=lambda *_: None)
+        train(
+            site.model,
+            data.train,
+            PLAN,
+            collator=collator,
+            report=lambda *_: None,
+            options=TrainingOptions(memory_batch=2),
+        )
     assert norms == [pytest.approx(1e-3, rel=2e-3)], "a mean of four clipped gradients would be shorter"
     summed = Summed(data.test, data.test_units.of(4, per_person=False), collator)
     assert hypot(*clipped_sum(site.model, summed, SumRequest(Query.TEST, 1.0), 3, lambda *_: None)) == pytest.approx(1)

@@ -70,10 +70,12 @@ def training_of(task, folder, *, has_cursor=False, privacy=None, options="plain"
     def run(name, until=None, memory_batch=4, data_digest=""):
         steps = Steps(until)
         files = files_in(folder / name, data_digest)
-        trains = partial(train, blocks=blocks, checkpoints=Checkpoints(files))
+        trains = train
+        options = TrainingOptions(memory_batch, blocks=blocks, checkpoints=Checkpoints(files))
         if privacy:
+            options = TrainingOptions(memory_batch)
             trains = partial(train_with_dp_sgd, privacy=privacy, checkpoints=files)
-        update, outcome = slice_training(work._model, own, trains, options=TrainingOptions(memory_batch), report=steps)
+        update, outcome = slice_training(work._model, own, trains, options=options, report=steps)
         return encode(update), pytest.approx(outcome.metrics["train_loss"]), steps[-1] - steps[0]
 
     return run
@@ -116,11 +118,11 @@ def test_a_short_batch_within_a_round_trains_like_one_at_its_end(task, tmp_path)
     def one_pass_of(passes):
         plan = replace(manifest.plan(1, "ada"), batch_size=8, local_epochs=passes, epoch_parts=0)
         blocks = round_blocks(Cursor(), plan, len(examples))
-        trains = partial(train, blocks=blocks, stop=StopInTime(TimeLimit(0.0), block_ends=blocks.stops))
+        options = TrainingOptions(2, blocks=blocks, stop=StopInTime(TimeLimit(0.0), block_ends=blocks.stops))
         rank = manifest.extra_core_rank
         own = SliceTask(given.adapter, 1.0, given.remainder, {}, plan, examples, work._examples.collator, rank, False)
         slice_training = train_slice_with_moments if plan.uses_moments else train_slice
-        update, outcome = slice_training(work._model, own, trains, options=TrainingOptions(2), report=lambda *_: None)
+        update, outcome = slice_training(work._model, own, train, options=options, report=lambda *_: None)
         return np.concatenate([[outcome.metrics["train_loss"]], *(each.ravel() for each in update.tensors.values())])
 
     np.testing.assert_allclose(one_pass_of(2), one_pass_of(1), atol=1e-4)

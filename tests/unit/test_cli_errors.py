@@ -4,7 +4,7 @@ import pytest
 
 from raflora.cli.main import app
 from raflora.cli.support.connection import Connection
-from raflora.cli.support.errors import ExitCode, Failed, Refused, error_message, exit_code_of
+from raflora.cli.support.errors import ExitCode, Failed, error_message, exit_code_of
 from raflora.common.errors import (
     ConfigError,
     CorruptTransfer,
@@ -25,7 +25,6 @@ from raflora.common.transport.channel import Tls
         (Unavailable("x"), ExitCode.UNREACHABLE),
         (StoreAway("x"), ExitCode.UNREACHABLE),
         (StaleRound("x"), ExitCode.REFUSED),
-        (Refused("x"), ExitCode.REFUSED),
         (CorruptTransfer("x"), ExitCode.FAILED),
         (Failed("x"), ExitCode.FAILED),
         (RafloraError("x"), ExitCode.FAILED),

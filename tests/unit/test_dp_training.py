@@ -38,7 +38,7 @@ from raflora.worker.trainer.dp.per_sample_gradients import DenseGradient, Exampl
 from raflora.worker.trainer.dp.training import ClippedGradients, train_with_dp_sgd, training_for
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.task import Collator
-from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import ModelOrder, Privacy
 
 pytestmark = pytest.mark.torch
@@ -68,9 +68,9 @@ class Site:
             dataclasses.replace(PLAN, **plan),
             privacy=privacy,
             collator=self.collator,
-            memory_batch=memory_batch,
             report=lambda *_: None,
             random_bytes=np.random.default_rng(0).bytes,
+            options=TrainingOptions(memory_batch=memory_batch),
         )
         return read_adapter(self.model)
 
@@ -185,7 +185,7 @@ def test_without_noise_it_is_ordinary_training(site: Site) -> None:
     privately = site.trained(NO_NOISE, weight_decay=0.1, warmup_steps=2)
     write_adapter(site.model, site.start(), scaling=0.1)
     plan = dataclasses.replace(PLAN, batch_size=6, weight_decay=0.1, warmup_steps=2, max_grad_norm=1e9)
-    train(site.model, site.examples, plan, collator=site.collator, memory_batch=None, report=lambda *_: None)
+    train(site.model, site.examples, plan, collator=site.collator, report=lambda *_: None)
     ordinary = read_adapter(site.model)
     assert difference(ordinary, privately) < 1e-3 * difference(ordinary, site.start())
 
@@ -223,13 +223,7 @@ def test_the_same_request_never_gives_the_same_update_twice(site: Site) -> None:
         write_adapter(site.model, site.start(), scaling=0.1)
         privacy = Privacy(1.0, 1.0, 0.5, 1)
         train_with_dp_sgd(
-            site.model,
-            site.examples,
-            PLAN,
-            privacy=privacy,
-            collator=site.collator,
-            memory_batch=None,
-            report=lambda *_: None,
+            site.model, site.examples, PLAN, privacy=privacy, collator=site.collator, report=lambda *_: None
         )
         made.append(read_adapter(site.model))
     assert difference(*made) > 0
@@ -355,7 +349,6 @@ def measured_epsilon(site: Site, noise: float, delta: float, runs: int = 80) -> 
             PLAN,
             privacy=Privacy(noise, clip=0.1, sampling_rate=1.0, steps=1),
             collator=site.collator,
-            memory_batch=None,
             report=lambda *_: None,
             random_bytes=np.random.default_rng(seed).bytes,
         )

@@ -83,7 +83,7 @@ def test_dp_sgd_trains_with_the_gradients_of_ordinary_backward_passes(family: tu
         found = ClippedGradients(model, split.collator, collected, 1).dense(examples, parameters)[0, :-1]
     torch.testing.assert_close(found, torch.cat([each.flatten() for each in expected]), rtol=1e-3, atol=1e-4)
     privacy = Privacy(noise=0.0, clip=1.0, sampling_rate=1.0, steps=1)
-    options: Any = {"privacy": privacy, "collator": split.collator, "memory_batch": None, "report": ignore}
+    options: Any = {"privacy": privacy, "collator": split.collator, "report": ignore}
     train_with_dp_sgd(model, split.examples, PLAN, **options)
     trained = read_adapter(model).modules
     assert any(not np.array_equal(trained[name].lora_B, factors.lora_B) for name, factors in start.modules.items())

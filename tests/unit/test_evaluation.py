@@ -276,7 +276,7 @@ def test_an_unknown_method_is_refused(site: Site) -> None:
 def trained(site: Site, start: Adapter, tests: TestData) -> bytes:
     write_adapter(site.model, start, scaling=0.5)
     collator = tests.preparation.collator
-    train(site.model, tests.data.test, PLAN, collator=collator, memory_batch=None, report=lambda *_: None)
+    train(site.model, tests.data.test, PLAN, collator=collator, report=lambda *_: None)
     return encode(read_adapter(site.model))
 
 
@@ -310,7 +310,7 @@ def test_dropout_from_earlier_training_does_not_affect_an_evaluation(site: Site)
     site.model.live.eval()
     expected = measured()
     try:
-        todo: Any = {"collator": asked.collator, "memory_batch": None, "report": lambda *_: None}
+        todo: Any = {"collator": asked.collator, "report": lambda *_: None}
         train(site.model, tests.data.test, replace(PLAN, lora_dropout=0.5, local_steps=1), **todo)
         write_adapter(site.model, adapter, scaling=0.5)
         assert any(isinstance(each, nn.Dropout) and each.p == 0.5 for each in site.model.live.modules())

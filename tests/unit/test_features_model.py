@@ -16,7 +16,7 @@ from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.features import FeatureClassifier, collate_features
 from raflora.worker.trainer.tasks.task import ModelError
-from raflora.worker.trainer.training import WorkOutcome, evaluate, train
+from raflora.worker.trainer.training import TrainingOptions, WorkOutcome, evaluate, train
 
 pytestmark = pytest.mark.torch
 
@@ -44,8 +44,8 @@ def trained(model: AdaptedModel, splitted: Split, memory_batch: int | None = Non
         splitted.examples(),
         dataclasses.replace(PLAN, **plan),
         collator=collate_features,
-        memory_batch=memory_batch,
         report=lambda *_: None,
+        options=TrainingOptions(memory_batch=memory_batch),
     )
 
 

@@ -53,7 +53,7 @@ def test_only_the_first_round_skips_steps_to_find_the_loss_scale_and_says_so(mod
     plan = replace(PLAN, local_steps=12, batch_size=BATCH_SIZE, learning_rate=1e-6, **muon)
     with capture_logs() as logs:
         for _ in range(2):
-            train(model, batch_for(LANGUAGE), plan, collator=collator, memory_batch=None, report=lambda *_: None)
+            train(model, batch_for(LANGUAGE), plan, collator=collator, report=lambda *_: None)
     (entry,) = (entry for entry in logs if "skipped" in entry)
     assert 0 < entry["skipped"] < entry["steps"] == 12
     assert entry["loss_scale"] == 2.0 ** (24 - entry["skipped"])

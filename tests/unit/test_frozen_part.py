@@ -135,7 +135,7 @@ def test_loss_and_gradients_match_the_full_model(tmp_path: Path, task: Any) -> N
 @pytest.mark.parametrize("task", TASKS)
 def test_training_and_evaluation_work_on_cached_activations(tmp_path: Path, task: Any) -> None:
     given = task(tmp_path)
-    how: dict[str, Any] = {"memory_batch": None, "report": lambda *_: None}
+    how: dict[str, Any] = {"report": lambda *_: None}
     whole = evaluate(given.model, given.examples, collator=given.collator, **how).metrics
     collator, examples = recalling(given)
     assert evaluate(given.model, examples, collator=collator, **how).metrics == pytest.approx(whole, rel=1e-5)
@@ -150,7 +150,7 @@ def test_dp_sgd_works_on_cached_activations(tmp_path: Path, task: Any) -> None:
     given = task(tmp_path)
     collator, examples = recalling(given)
     privacy = Privacy(noise=1.0, clip=1.0, sampling_rate=0.9, steps=2)
-    how: dict[str, Any] = {"privacy": privacy, "collator": collator, "memory_batch": None, "report": lambda *_: None}
+    how: dict[str, Any] = {"privacy": privacy, "collator": collator, "report": lambda *_: None}
     before = [lora_B.clone() for _, lora_B in live_factors(given.model)]
     train_with_dp_sgd(given.model, examples, PLAN, **how)
     after = [lora_B for _, lora_B in live_factors(given.model)]
@@ -209,7 +209,7 @@ def test_caching_replaces_the_inputs_with_placeholders(tmp_path: Path) -> None:
     given = pictures(tmp_path)
     preparation = given.model.task.prepare(tmp_path, given.model.base, SIDES, DataConfig(train="none"))
     data = LocalData(given.examples[:4], given.examples[4:])
-    how: dict[str, Any] = {"memory_batch": None, "report": lambda *_: None}
+    how: dict[str, Any] = {"report": lambda *_: None}
     whole = evaluate(given.model, data.test, collator=preparation.collator, **how).metrics
     with capture_logs() as lines:
         keeping, kept = keep_frozen(given.model, preparation, data)

@@ -43,7 +43,7 @@ from raflora.worker.trainer.model.base_model import resolve_folder
 from raflora.worker.trainer.model.shapes import shapes_of
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer.tasks.vision.processor import _without_video
-from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, EvaluationPlan, ModelOrder, Privacy
 
 pytestmark = pytest.mark.torch
@@ -153,7 +153,11 @@ def test_the_language_model_and_the_projector_learn_and_the_tower_is_frozen(site
     tower = next(layer for name, layer in model.base.named_modules() if "vis" in name and name.endswith("fc1"))
     has_gradient = set()
     tower.register_forward_hook(lambda _, __, output: has_gradient.add(output.requires_grad))
-    options: Any = {"collator": found.preparation.collator, "memory_batch": 1, "report": PACE.report}
+    options: Any = {
+        "collator": found.preparation.collator,
+        "options": TrainingOptions(memory_batch=1),
+        "report": PACE.report,
+    }
     if mode == "private":
         train_with_dp_sgd(model, examples, PLAN, privacy=Privacy(1e-9, 1.0, 1.0, 1), **options)
     else:
@@ -289,9 +293,7 @@ def test_scans_share_a_range_and_their_patients_can_opt_out(site: Site) -> None:
 def test_generation_and_choice_see_the_images(site: Site) -> None:
     found = site.read([RECORDS[n] | {"choices": ["books", "coins"], "answer": RECORDS[n]["response"]} for n in (0, 3)])
     plan = replace(PLAN, batch_size=2, local_steps=60, learning_rate=1e-2)
-    train(
-        site.model, found.data.train, plan, collator=found.preparation.collator, memory_batch=None, report=PACE.report
-    )
+    train(site.model, found.data.train, plan, collator=found.preparation.collator, report=PACE.report)
     for method, metric in ((GENERATION, "exact_match"), (CHOICE, "accuracy")):
         how = EvaluationPlan(method, max_new_tokens=8, match="exact")
         assert evaluation.evaluate_by(how, site.model, found, PACE)[1][metric] == 1

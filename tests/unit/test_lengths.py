@@ -19,7 +19,7 @@ from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.measuring.length_survey import survey_lengths
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
-from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import LengthSurvey
 
 pytestmark = pytest.mark.torch
@@ -83,7 +83,12 @@ def test_batches_by_length_take_the_same_steps_with_less_padding(tmp_path, memor
         passes, steps = [], []
         with model.base.get_input_embeddings().register_forward_pre_hook(lambda _, given: passes.append(given[0])):
             train(
-                model, examples, plan, collator=collator, memory_batch=memory_batch, report=lambda *a: steps.append(a)
+                model,
+                examples,
+                plan,
+                collator=collator,
+                report=lambda *a: steps.append(a),
+                options=TrainingOptions(memory_batch=memory_batch),
             )
         assert max(map(len, passes)) <= memory_batch
         factors = np.concatenate([each.lora_B.ravel() for each in read_adapter(model).modules.values()])

@@ -26,7 +26,7 @@ from raflora.worker.data.loading import load_data
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.model.base_model import digest_of_weights
 from raflora.worker.trainer.tasks.task import ModelError
-from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import ModelOrder
 
 pytestmark = [pytest.mark.torch, pytest.mark.search]
@@ -266,7 +266,7 @@ def test_training_does_not_change_the_frozen_base_model(tmp_path: Path) -> None:
     before = frozen()
     assert any("running_var" in name for name in before)
     examples = [{"pixel_values": pixels + 3, "labels": 1} for pixels in PIXELS["pixel_values"]]
-    how: Any = {"collator": transformers.default_data_collator, "memory_batch": None, "report": lambda *_: None}
+    how: Any = {"collator": transformers.default_data_collator, "report": lambda *_: None}
     train(model, examples, PLAN, **how)
     torch.testing.assert_close(frozen(), before, atol=0, rtol=0)
 
@@ -296,7 +296,7 @@ def test_a_step_through_trl_starts_at_the_models_own_loss_and_lowers_it(name: st
     examples = load_data(config, preparation, seed=1, offline=True).train
     own = own_loss(model, examples)
     plan = dataclasses.replace(PLAN, local_steps=1, batch_size=2)
-    how: Any = {"collator": preparation.collator, "memory_batch": 1, "report": lambda *_: None}
+    how: Any = {"collator": preparation.collator, "options": TrainingOptions(memory_batch=1), "report": lambda *_: None}
     assert train(model, examples, plan, **how).metrics["train_loss"] == pytest.approx(own, rel=1e-3)
     assert all(factors.lora_B.any() for factors in read_adapter(model).modules.values()), "every layer must be trained"
     assert own_loss(model, examples) < own

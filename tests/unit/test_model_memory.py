@@ -46,7 +46,7 @@ from raflora.worker.trainer.model.adapter import (
 from raflora.worker.trainer.model.base_model import digest_of_weights, half_precision_of
 from raflora.worker.trainer.out_of_memory import load_within_memory
 from raflora.worker.trainer.tasks.task import ModelError
-from raflora.worker.trainer.training import evaluate, train
+from raflora.worker.trainer.training import TrainingOptions, evaluate, train
 from raflora.worker.trainer_protocol import ModelOrder
 
 pytestmark = [pytest.mark.torch, pytest.mark.search]
@@ -98,7 +98,11 @@ def trained(model: AdaptedModel, start: Adapter, folder: Path, **plan: Any) -> A
     preparation = model.task.prepare(model.folder, model.base, model.labels, config)
     data = load_data(config, preparation, seed=1, offline=True)
     write_adapter(model, start, scaling=1.0)
-    todo: Any = {"collator": preparation.collator, "memory_batch": 2, "report": lambda *_: None}
+    todo: Any = {
+        "collator": preparation.collator,
+        "options": TrainingOptions(memory_batch=2),
+        "report": lambda *_: None,
+    }
     train(model, data.train, dataclasses.replace(PLAN, **plan), **todo)
     evaluate(model, data.test, **todo)  # in between, as in a federation
     return read_adapter(model)

@@ -56,7 +56,14 @@ def start(model, gain=1.0, drift=NO_DRIFT):
 
 def trained(model, plan, memory_batch=None, gain=1.0, drift=NO_DRIFT):
     start(model, gain, drift)
-    train(model, EXAMPLES, plan, collator=default_data_collator, memory_batch=memory_batch, report=lambda *_: None)
+    train(
+        model,
+        EXAMPLES,
+        plan,
+        collator=default_data_collator,
+        report=lambda *_: None,
+        options=TrainingOptions(memory_batch=memory_batch),
+    )
     return read_adapter(model)
 
 
@@ -152,7 +159,14 @@ def test_a_site_whose_only_class_is_already_predicted_hardly_moves_the_adapter(m
         given = start(model, gain=1e-4)
         model.heads["classifier"].bias.data[0] = 8.0
         examples = [{**example, "labels": label} for example in EXAMPLES]
-        train(model, examples, FROZEN, collator=default_data_collator, memory_batch=4, report=lambda *_: None)
+        train(
+            model,
+            examples,
+            FROZEN,
+            collator=default_data_collator,
+            report=lambda *_: None,
+            options=TrainingOptions(memory_batch=4),
+        )
         found = read_adapter(model)
         name = model.spec.modules[0].name
         return np.abs(cores_of(found)).max(), np.abs(found.modules[name].lora_B - given.modules[name].lora_B).max()
@@ -261,7 +275,7 @@ def test_a_regression_does_not_overshoot_a_small_error(tmp_path):
     targets = predicted() + 0.01
     examples = [{"input_ids": ids, "labels": each} for ids, each in zip(TOKENS, targets.tolist(), strict=True)]
     plan = replace(FROZEN, muon_step=0.3, max_grad_norm=1.0)
-    train(model, examples, plan, collator=default_data_collator, memory_batch=None, report=lambda *_: None)
+    train(model, examples, plan, collator=default_data_collator, report=lambda *_: None)
     assert (predicted() - targets).square().mean() < 0.01**2
 
 

@@ -27,7 +27,6 @@ from raflora.cli.planning.footprint import (
     TILE_WORDS,
     BaseFacts,
     StepSetting,
-    count_lora_parameters,
     count_trained_parameters,
     footprint_of,
 )
@@ -92,7 +91,7 @@ def test_the_slices_of_llama_3_2_3b_are_those_of_the_paper_s_setting(
 
 def test_parameters_are_counted_by_hand() -> None:
     # (16 + 12) + (11 + 20) = 59 a rank, and a head of 48.
-    assert (count_lora_parameters(SMALL, 4), count_trained_parameters(SMALL, 4)) == (236, 284)
+    assert count_trained_parameters(SMALL, 4) == 4 * 59 + 48
     # With lora_A frozen only 16 + 11 a rank are trained.
     assert count_trained_parameters(SMALL, 4, freezes_lora_A=True) == 4 * 27 + 48
     level = planned(THREE).levels[1]

@@ -4,6 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from rounds import ADA, after, claims, joins, started, uploads
 
 from raflora.cli.results.prompt_format import read_prompt_format
 from raflora.common.errors import ConfigError
@@ -17,7 +18,6 @@ from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 from raflora.worker.adapter_files.prompting import PromptFormat
 from raflora.worker.agent.loop import _join_entry
 from raflora.worker.agent.messages import JoinDetails, RankProfile
-from tests.rounds import ADA, after, claims, joins, started, uploads
 
 CHATS = Preprocessing(64, prompt_format=CHAT)
 PLAIN = Preprocessing(64, prompt_format=TEMPLATE, prompt_template="{prompt}")

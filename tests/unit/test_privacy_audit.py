@@ -26,6 +26,7 @@ from raflora.worker.trainer.dp.dp_sgd import Mechanism
 from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import load_model, write_adapter
+from raflora.worker.trainer.training import TrainingOptions
 from raflora.worker.trainer_protocol import Privacy
 
 pytestmark = pytest.mark.torch
@@ -113,7 +114,12 @@ def test_dp_sgd_clips_a_person_as_one(site, monkeypatch):
         Mechanism, "put_gradients", lambda _, sums: lengths.append(sum(s.square().sum() for s in sums.values()) ** 0.5)
     )
     for units in [CANARY], [[n] for n in CANARY]:
-        options = {"privacy": Privacy(1.0, 1e-3, 1.0, 1), "collator": collator, "memory_batch": 3, "units": units}
+        options = {
+            "privacy": Privacy(1.0, 1e-3, 1.0, 1),
+            "collator": collator,
+            "options": TrainingOptions(memory_batch=3),
+            "units": units,
+        }
         train_with_dp_sgd(model, examples, PLAN, report=lambda *_: None, **options)
     assert lengths[0] == pytest.approx(1e-3, rel=1e-3)
     assert lengths[1] > 3e-3

@@ -28,7 +28,7 @@ from raflora.worker.trainer.tasks.language import logit_tiles
 from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.task import tokenizer_in
-from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import REPLAY_FILE
 
 pytestmark = [pytest.mark.torch, pytest.mark.search]
@@ -51,11 +51,12 @@ def written(source):
     return source.write()
 
 
-def trained(source, replay, plan=PLAN, **more):
+def trained(source, replay, plan=PLAN, report=lambda *_: None, **more):
     model = source.model
     write_adapter(model, initial_adapter(model.spec, 4, 0), scaling=1.0)
-    given = {"collator": LanguageCollator(source.chat.tokenizer), "memory_batch": None, "report": lambda *_: None}
-    outcome = train(model, EXAMPLES, plan, replay=replay, **given | more)
+    collator = LanguageCollator(source.chat.tokenizer)
+    options = TrainingOptions(replay=replay, **more)
+    outcome = train(model, EXAMPLES, plan, collator=collator, report=report, options=options)
     return np.concatenate([each.lora_B.ravel() for each in read_adapter(model).modules.values()]), outcome.metrics
 
 

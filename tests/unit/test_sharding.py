@@ -168,7 +168,7 @@ def test_training_and_evaluation_never_move_the_base_model(
 
     monkeypatch.setattr(nn.Module, "to", note)
     examples = [{"input_ids": [1, 2, 3], "labels": [1, 2, 3]}] * PLAN.batch_size
-    work = {"collator": preparation.collator, "memory_batch": None, "report": lambda *_: None}
+    work = {"collator": preparation.collator, "report": lambda *_: None}
     train(model, examples, PLAN, **work)
     evaluate(model, examples, **work)
     assert not moved

@@ -47,7 +47,7 @@ def local_round(found: PreparedExperiment) -> Mapping[str, float]:
     """Loads, trains and evaluates as a simulated client does."""
     model = load_model(found.model_config, found.order(lora_rank=2, seed=3))
     collator = found.collator_for(model)
-    train(model, found.train_examples, PLAN, collator=collator, memory_batch=None, report=lambda *_: None)
+    train(model, found.train_examples, PLAN, collator=collator, report=lambda *_: None)
     assert read_adapter(model).rank == 2
     return evaluate(model, found.test_examples, collator=collator, memory_batch=None, report=lambda *_: None).metrics
 
@@ -120,7 +120,7 @@ def test_the_layers_below_the_trained_ones_run_once_for_every_record(folder: Pat
     assert told[-1] == (len(TRAIN) + len(TEST), len(TRAIN) + len(TEST))
     whole = prepared(folder, model=WHOLE)
     model = load_model(found.model_config, found.order(lora_rank=2, seed=3))
-    how: dict[str, Any] = {"memory_batch": None, "report": lambda *_: None}
+    how: dict[str, Any] = {"report": lambda *_: None}
     measured = [
         evaluate(model, each.test_examples, collator=each.collator_for(model), **how).metrics for each in (whole, found)
     ]

@@ -32,7 +32,7 @@ from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.dry_run import longest_example
 from raflora.worker.trainer.measuring import evaluation
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
-from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import GENERATION, LOSS, EvaluationPlan, Privacy
 
 pytestmark = [pytest.mark.torch, pytest.mark.search]
@@ -51,7 +51,7 @@ class Site:
 
     def trained(self, how: Any = train, examples: Any = None, **options: Any) -> Adapter:
         write_adapter(self.model, self.start, scaling=1.0)
-        options = {"collator": self.tests.preparation.collator, "memory_batch": None, "report": PACE.report} | options
+        options = {"collator": self.tests.preparation.collator, "report": PACE.report} | options
         how(self.model, examples or self.tests.data.train, replace(PLAN, batch_size=8), **options)
         return read_adapter(self.model)
 
@@ -103,7 +103,7 @@ def test_the_description_matches_the_implementation(site: Site) -> None:
 def test_training_lowers_the_loss_whatever_the_micro_batch(site: Site) -> None:
     before = site.metrics()[1]["eval_loss"]
     whole = site.trained()
-    parts = site.trained(memory_batch=2)
+    parts = site.trained(options=TrainingOptions(memory_batch=2))
     assert site.metrics()[1]["eval_loss"] < before
     assert np.linalg.norm(flat(whole) - flat(parts)) < 0.02 * np.linalg.norm(flat(whole) - flat(site.start))
 

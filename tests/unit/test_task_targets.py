@@ -2,7 +2,6 @@
 
 import json
 from dataclasses import asdict, replace
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -175,11 +174,6 @@ def test_an_unusable_recording_is_named(name: str, said: str, tmp_path: Path) ->
     (tmp_path / "text.wav").write_text("not sound")
     with pytest.raises(DataError, match=f"line 2: '{name}' in column 'audio' {said}"):
         read_audio(Row("line 2", tmp_path, {"audio": name}), "audio", 16000)
-
-
-def test_the_task_names_of_an_earlier_release_remain() -> None:
-    old = import_module("raflora.cli.joining.understood")
-    assert (old.TEXTS, old.PICTURES) == ("sequence-classification", "image-classification")
 
 
 def test_two_columns_with_usual_names_need_a_choice() -> None:

@@ -203,7 +203,7 @@ def changed_layers(model, privacy=None, **plan):
     steps = dataclasses.replace(PLAN, local_steps=2, batch_size=4, weight_decay=0.1, **plan)
     task = SliceTask(start, 1.0, {}, drift, steps, records(), preparation_of(model).collator, 4, bool(privacy))
     trains = partial(train_with_dp_sgd, privacy=privacy) if privacy else train
-    update, _ = train_slice(model, task, trains, memory_batch=None, report=lambda *_: None)
+    update, _ = train_slice(model, task, trains, report=lambda *_: None)
     return {
         name
         for name, began in start.modules.items()

@@ -32,7 +32,7 @@ from raflora.worker.site_state.split_rule import SplitMethod, SplitRule
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.task import Preparation
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
-from raflora.worker.trainer.training import Pruning, WorkOutcome, evaluate, train
+from raflora.worker.trainer.training import Pruning, TrainingOptions, WorkOutcome, evaluate, train
 from raflora.worker.trainer_protocol import Diverged, ModelOrder
 
 pytestmark = pytest.mark.torch
@@ -51,8 +51,8 @@ class Site:
             self.data.train,
             dataclasses.replace(PLAN, **plan),
             collator=self.preparation.collator,
-            memory_batch=memory_batch,
             report=lambda *_: None,
+            options=TrainingOptions(memory_batch=memory_batch),
         )
         return read_adapter(self.model), outcome
 
@@ -156,8 +156,8 @@ def test_progress_is_reported_for_every_micro_batch(site: Site) -> None:
         site.data.train,
         plan,
         collator=site.preparation.collator,
-        memory_batch=1,
         report=lambda step, *_: seen.append(step),
+        options=TrainingOptions(memory_batch=1),
     )
     assert seen == [0, 0, 0, 1]
 
@@ -170,7 +170,6 @@ def steps_of(site: Site, **plan: Any) -> list[tuple[int, int]]:
         site.data.train,
         dataclasses.replace(PLAN, **plan),
         collator=site.preparation.collator,
-        memory_batch=None,
         report=lambda step, total, loss: seen.append((step, total)) if math.isfinite(loss) else None,
     )
     return seen
@@ -289,9 +288,8 @@ def pruned(site: Site, pruning: Pruning | None, memory_batch: int | None = None)
         site.data.train,
         dataclasses.replace(PLAN, local_steps=1),
         collator=site.preparation.collator,
-        memory_batch=memory_batch,
         report=lambda *_: None,
-        pruning=pruning,
+        options=TrainingOptions(memory_batch=memory_batch, pruning=pruning),
     )
     return read_adapter(site.model), outcome.metrics["train_loss"]
 
@@ -334,8 +332,7 @@ def test_the_pruning_term_of_a_zero_adapter_is_finite(site: Site) -> None:
         site.data.train,
         PLAN,
         collator=site.preparation.collator,
-        memory_batch=None,
         report=lambda *_: None,
-        pruning=Pruning(share=0.5, penalty=0.1),
+        options=TrainingOptions(pruning=Pruning(share=0.5, penalty=0.1)),
     )
     assert math.isfinite(outcome.metrics["train_loss"])
