@@ -19,10 +19,7 @@ from raflora.worker.config import DataConfig, ModelConfig  # noqa: E402
 from raflora.worker.trainer import accelerator  # noqa: E402
 from raflora.worker.trainer.model.adapter import load_model  # noqa: E402
 from raflora.worker.trainer.tasks.task import ModelError  # noqa: E402
-from raflora.worker.trainer.training import (
-    TrainingOptions,
-    train,  # noqa: E402
-)
+from raflora.worker.trainer.training import TrainingOptions, train  # noqa: E402
 
 pytestmark = [pytest.mark.gpu, pytest.mark.torch, pytest.mark.filterwarnings("default")]
 

@@ -136,13 +136,17 @@ def test_loss_and_gradients_match_the_full_model(tmp_path: Path, task: Any) -> N
 def test_training_and_evaluation_work_on_cached_activations(tmp_path: Path, task: Any) -> None:
     given = task(tmp_path)
     how: dict[str, Any] = {"report": lambda *_: None}
-    whole = evaluate(given.model, given.examples, collator=given.collator, **how).metrics
+    whole = evaluate(given.model, given.examples, collator=given.collator, memory_batch=None, **how).metrics
     collator, examples = recalling(given)
-    assert evaluate(given.model, examples, collator=collator, **how).metrics == pytest.approx(whole, rel=1e-5)
+    assert evaluate(given.model, examples, collator=collator, memory_batch=None, **how).metrics == pytest.approx(
+        whole, rel=1e-5
+    )
     train(given.model, examples, PLAN, collator=collator, **how)
-    learnt = evaluate(given.model, examples, collator=collator, **how).metrics
+    learnt = evaluate(given.model, examples, collator=collator, memory_batch=None, **how).metrics
     assert learnt["eval_loss"] != whole["eval_loss"]
-    assert learnt == pytest.approx(evaluate(given.model, given.examples, collator=given.collator, **how).metrics)
+    assert learnt == pytest.approx(
+        evaluate(given.model, given.examples, collator=given.collator, memory_batch=None, **how).metrics
+    )
 
 
 @pytest.mark.parametrize("task", TASKS)
@@ -210,14 +214,16 @@ def test_caching_replaces_the_inputs_with_placeholders(tmp_path: Path) -> None:
     preparation = given.model.task.prepare(tmp_path, given.model.base, SIDES, DataConfig(train="none"))
     data = LocalData(given.examples[:4], given.examples[4:])
     how: dict[str, Any] = {"report": lambda *_: None}
-    whole = evaluate(given.model, data.test, collator=preparation.collator, **how).metrics
+    whole = evaluate(given.model, data.test, collator=preparation.collator, memory_batch=None, **how).metrics
     with capture_logs() as lines:
         keeping, kept = keep_frozen(given.model, preparation, data)
     told = [(line["done"], line["records"]) for line in lines if line["event"].startswith("running the frozen layers")]
     assert told == [(0, len(data.train)), (0, len(data.test))]
     assert kept.num_examples == 4
     assert not any(example["pixel_values"].any() for example in (*kept.train, *kept.test))
-    assert evaluate(given.model, kept.test, collator=keeping.collator, **how).metrics == pytest.approx(whole, rel=1e-5)
+    assert evaluate(
+        given.model, kept.test, collator=keeping.collator, memory_batch=None, **how
+    ).metrics == pytest.approx(whole, rel=1e-5)
     with pytest.raises(ModelError, match="packed examples cannot be cached"):
         keep_frozen(given.model, preparation, replace(data, num_packed=2))
 

@@ -170,7 +170,7 @@ def test_training_and_evaluation_never_move_the_base_model(
     examples = [{"input_ids": [1, 2, 3], "labels": [1, 2, 3]}] * PLAN.batch_size
     work = {"collator": preparation.collator, "report": lambda *_: None}
     train(model, examples, PLAN, **work)
-    evaluate(model, examples, **work)
+    evaluate(model, examples, memory_batch=None, **work)
     assert not moved
 
 

@@ -122,7 +122,8 @@ def test_the_layers_below_the_trained_ones_run_once_for_every_record(folder: Pat
     model = load_model(found.model_config, found.order(lora_rank=2, seed=3))
     how: dict[str, Any] = {"report": lambda *_: None}
     measured = [
-        evaluate(model, each.test_examples, collator=each.collator_for(model), **how).metrics for each in (whole, found)
+        evaluate(model, each.test_examples, collator=each.collator_for(model), memory_batch=None, **how).metrics
+        for each in (whole, found)
     ]
     assert measured[0] == pytest.approx(measured[1], rel=1e-5)
     again: list[tuple[int, int]] = []
