@@ -85,8 +85,7 @@ def budget_warning(transition: Transition, request: ChangeTraining) -> str:
         return ""
     return (
         f"{private} of the sites divided a privacy budget among the rounds that were announced. With fewer rounds they "
-        "keep their noise, but a worker that has not been upgraded spends the whole rest. With more rounds or steps "
-        "they add noise or stop"
+        "keep their noise. With more rounds or steps they add noise or stop"
     )
 
 

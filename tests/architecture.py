@@ -119,6 +119,10 @@ IMPURE = frozenset(
 STEP_SIZE_NAME = re.compile(r"(\w+\.)*muon_step|(longest_step|planned_step)\(.*\)")
 STEP_SIZE_IN = ("common/recipe/*", "worker/trainer/self_test/references.py")  # the latter is an independent check
 
+RELEASE = re.compile(r"(?<![\w.])0\.\d{1,2}\.\d+(?!\.?\d)")  # but no part of an IP address
+# The migrations, and the simulation's documented presets with the report that compares them.
+RELEASES_IN = ("*/migrate.py", "simulation/presets.py", "simulation/experiment.py", "simulation/report/pooled.py")
+
 PEFT_KEY_PREFIX = "base_model." + "model"
 PEFT_KEYS_IN = "worker/adapter_files/peft_format.py"
 ENVIRONMENT_IN = "common/settings.py"
@@ -389,6 +393,14 @@ def step_size_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
             operands = ast.iter_child_nodes(node) if isinstance(node, ast.BinOp | ast.AugAssign) else ()
             if any(STEP_SIZE_NAME.fullmatch(ast.unparse(operand)) for operand in operands):
                 yield Breach(source.path, node.lineno, "a factor on Muon's step belongs in common/recipe/step_size.py")
+
+
+def release_breaches(texts: Mapping[str, str]) -> Iterator[Breach]:
+    """Yield the lines, comments included, that name a release outside RELEASES_IN. `texts` is keyed by path."""
+    for path, text in texts.items():
+        for number, line in enumerate(text.splitlines(), 1):
+            if (found := RELEASE.search(line)) and not _matches(path, RELEASES_IN):
+                yield Breach(path, number, f"release {found[0]} belongs in a migrate.py; say what holds today")
 
 
 def peft_key_breaches(sources: Iterable[Source]) -> Iterator[Breach]:

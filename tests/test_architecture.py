@@ -74,6 +74,17 @@ def test_moments_and_sketches_have_one_importer() -> None:
     assert all(any(source.path.startswith(part) for source in PRODUCT) for part in rules.ONE_IMPORTER)
 
 
+def test_only_the_migrations_name_a_release() -> None:
+    files = [*(ROOT / source.path for source in PRODUCT), *(ROOT / "proto").rglob("*.proto")]
+    _hold(rules.release_breaches({file.relative_to(ROOT).as_posix(): file.read_text("utf-8") for file in files}))
+
+
+def test_a_release_is_caught_but_not_an_address() -> None:
+    text = "host = '127.0.0.1' or '0.0.0.0'\nx = 1  # up to 0.10.0.\n_KNOWN = '0.5.0'\n"
+    assert [breach.line for breach in rules.release_breaches({"worker/a.py": text})] == [2, 3]
+    assert not _sentences(rules.release_breaches({"worker/migrate.py": text}))
+
+
 def test_there_is_one_assignment_per_line() -> None:
     _hold(rules.assignment_breaches(PRODUCT))
 
@@ -143,7 +154,7 @@ def test_no_file_names_a_path_of_the_machine_it_was_written_on() -> None:
     private = ("/wo" + "rk/", "/ro" + "ot/", "file" + ":///")
     for name in listing.stdout.splitlines():
         path = ROOT / name
-        if path.is_file() and path.suffix not in {".png", ".binpb", ".safetensors", ".gz"}:
+        if path.is_file() and path.suffix not in {".png", ".binpb", ".safetensors", ".gz", ".xz"}:
             for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1):
                 assert not any(word in line for word in private), f"{name}:{number}: {line.strip()}"
 

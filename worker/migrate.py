@@ -71,3 +71,8 @@ def current_history(content: bytes) -> bytes:
 def fixed_parts_in(stored: Mapping[str, Any]) -> Any:
     """Return the fixed parts of a site's secure reports. Earlier releases kept only the latest sum's values."""
     return stored.get("fixed", stored.get("values", {}))
+
+
+def sources_in_gain(gain: Mapping[str, Any]) -> tuple[str, str]:
+    """Return the digests of a model's global adapter and training data, which up to 0.9.0 only its gain names."""
+    return gain["of"], gain.get("train_digest", "")

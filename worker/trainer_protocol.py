@@ -89,7 +89,7 @@ class EvaluationPlan:
     match: str = EXACT  # one of MATCHES
     max_examples: int = 0  # use the first N of a seeded order that is the same in every round; 0: all
     metric: str = ""  # the metric that selects the federation's best adapter; empty if unknown
-    answer_metric: str = ""  # `evaluation.answer_metric`; empty from a coordinator up to release 0.7.0
+    answer_metric: str = ""  # `evaluation.answer_metric`
 
 
 @dataclass(frozen=True)

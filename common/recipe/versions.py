@@ -191,17 +191,17 @@ _COORDINATOR_ONLY = (
     "few_records",
     "transfers_changes",
 )
-_KNOWN_TO_0_5 = ("1", "2", "3")
+_NAMED_AS_THEY_ARE = ("1", "2", "3")
 
 
 def name_for_sites(name: str) -> str:
     """Return the name in a training plan: that of the oldest version with which sites would do the same.
 
-    Workers refuse a version that they do not know. Those of 0.5.0 know up to 3, and compare the name in a secure sum.
+    Workers refuse a version that they do not know. The name enters a plan's digest, which must never change.
     """
-    if name in _KNOWN_TO_0_5 or name not in VERSIONS:
+    if name in _NAMED_AS_THEY_ARE or name not in VERSIONS:
         return name
-    candidates = (other for other in VERSIONS if other not in _KNOWN_TO_0_5[:-1])
+    candidates = (other for other in VERSIONS if other not in _NAMED_AS_THEY_ARE[:-1])
     return next(other for other in candidates if _read_by_sites(VERSIONS[other]) == _read_by_sites(VERSIONS[name]))
 
 
@@ -213,7 +213,7 @@ def _read_by_sites(recipe: Recipe) -> dict[str, object]:
 def recipe_named(name: str) -> Recipe:
     """Return the recipe for a version, or for an experiment's "VERSION FIELD=VALUE ...". Raises ConfigError.
 
-    A switch is 0 or 1. Manifests and plans of 0.4.0 and earlier have no name, which stands for version 1.
+    A switch is 0 or 1. An empty name stands for version 1.
     """
     version, *overrides = name.split() or ["1"]
     if version not in VERSIONS:

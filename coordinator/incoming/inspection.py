@@ -101,10 +101,7 @@ def check_lora_A_is_kept(update: Path, handed_out: Path, layout: Layout, whose: 
             name = name_of_lora_A(module.name)
             pairs = zip(blocks_of(kept, layout, name), blocks_of(found, layout, name), strict=True)
             if not all(np.array_equal(before, after) for (_, before), (_, after) in pairs):
-                raise AdapterMismatch(
-                    f"{whose}: {name} was trained, but this federation's method keeps lora_A frozen; "
-                    "is the worker older than the coordinator?"
-                )
+                raise AdapterMismatch(f"{whose}: {name} was trained, but this federation's method keeps lora_A frozen")
 
 
 def partition_norms(inspection: Inspection) -> tuple[float, ...]:

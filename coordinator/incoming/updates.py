@@ -141,7 +141,7 @@ class ChangeUploads(UnmaskedUpdates):
         if size_bytes != (expected := self._context.known_manifest.update_bytes(assignment.rank)):
             raise WrongSize(
                 f"client {assignment.client_id!r}: {size_bytes} bytes were announced, but a change of rank "
-                f"{assignment.rank} is exactly {expected} (adapter.transfer); is the worker older than the coordinator?"
+                f"{assignment.rank} is exactly {expected} (adapter.transfer)"
             )
 
     async def inspect(self, path: Path, request: SubmitUpdate, assignment: Assignment) -> int:

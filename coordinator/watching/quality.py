@@ -242,8 +242,6 @@ def _without_answer_scores(state: State) -> Iterator[str]:
     elif scoring is not None:
         why = "there are too few test records" if scoring.sums else scoring.withheld or "no site has sent one"
         yield f"The generated answers have no score: {why}."
-        if scoring.withheld and len({each.profile.software_version for each in state.enrolled_to_train}) > 1:
-            yield "The sites run different releases, whose scores may not add up. Upgrade all workers."
     elif state.known_rules.scores_answers and any(each.profile.scores_answers for each in state.clients.values()):
         yield "Generated answers are scored when training ends." if is_pending else "No generated answers were scored."
 

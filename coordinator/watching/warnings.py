@@ -270,7 +270,7 @@ def _no_moments(record: RoundRecord) -> Iterator[HealthWarning]:
         yield HealthWarning(
             "no input moments",
             f"round {record.number} took the plain mean of the core matrices, which learns more slowly: too few sites "
-            f"sent input moments, or a secure sum had a worker of an earlier release. {reasons}. A secure sum with "
+            f"sent input moments. {reasons}. A secure sum with "
             "such a site needs moments from at least four other organizations. Add rounds while the test loss falls; "
             "see `raflora docs input-moments`",
         )
@@ -278,8 +278,8 @@ def _no_moments(record: RoundRecord) -> Iterator[HealthWarning]:
         yield HealthWarning(
             "some updates had no input moments",
             f"{report.updates_without_moments} of the {len(record.contributions)} updates in round {record.number} had "
-            f"no input moments, so the records behind them are learned more slowly. {reasons}, or if it runs an "
-            "earlier release. Add rounds while the test loss falls; see `raflora docs input-moments`",
+            f"no input moments, so the records behind them are learned more slowly. {reasons}. "
+            "Add rounds while the test loss falls; see `raflora docs input-moments`",
         )
 
 

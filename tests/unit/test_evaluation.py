@@ -150,6 +150,7 @@ class _Spying:
         self.collator = preparation.collator
         self.response = preparation.response
         self.answer = preparation.answer
+        self.answer_header = preparation.answer_header
         self.example = preparation.example
         self.examples = preparation.examples
 

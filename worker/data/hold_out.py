@@ -1,4 +1,4 @@
-"""The fingerprints of records, the warnings about overlapping splits, and the split of sites that joined with 0.5.0.
+"""The fingerprints of records, the warnings about overlapping splits, and the legacy split (`SplitMethod.LEGACY`).
 
 That split keeps duplicates and groups together, but depends on the order and the number of the records. All other
 sites use `stable_split.py`.

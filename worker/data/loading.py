@@ -479,7 +479,7 @@ def _split(rows: Sequence[Row], prepared: PreparedExamples, given: Fingerprinter
 
 def read_first(config: DataConfig, *, offline: bool) -> Row:
     """Return the first training record, or an evaluator's first test record. Raises DataError."""
-    # An older site's rule refuses no name and no column, so it finds a record at any site.
+    # A rule without `reads_marks` refuses no name and no column, so it finds a record at any site.
     source = next(filter(None, sources_of(config, rule=SplitRule(reads_marks=False))))
     first = _some(source, list(islice(source.rows(columns_of(config), offline=offline), 1)))[0]
     return aligned(first, config) if source.listing else first

@@ -165,7 +165,7 @@ class Source:
 
     @property
     def warnings(self) -> Iterator[str]:
-        """What an older site trains on although it looks like no training data."""
+        """What a site without `reads_marks` trains on although it looks like no training data."""
         if self.role is not Role.TRAINING:
             return
         for why, count in () if self._obeys_columns else self._marked.items():
@@ -262,7 +262,7 @@ class Source:
             if is_training:
                 column.check(self.name)
             column.check_some_kept(self.name, "train_split" if is_training else "test_split")
-        elif is_training and self._has_columns:  # an older site only counts them
+        elif is_training and self._has_columns:  # a site without `reads_marks` only counts them
             column = SplitColumn(self.config, self._split_names)
             for row in rows:
                 column.keeps(row)

@@ -85,7 +85,7 @@ class TrainingHistory:
     evaluation: EvaluationPlan = field(default_factory=EvaluationPlan)  # how the federation last evaluated
     best: ReceivedAdapter | None = None  # in BEST, if the federation has finished and its best round is not the last
     missed: Mapping[int, TrainingPlan] = field(default_factory=dict)  # as `plans`; see missed_rounds.py
-    first_opt_outs: OptOutList | None = None  # when the site first trained; None up to release 0.11.0
+    first_opt_outs: OptOutList | None = None  # when the site first trained; None if that is unknown
 
     @property
     def all_plans(self) -> Mapping[int, TrainingPlan]:
@@ -222,7 +222,6 @@ def record_task(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.
         counted = task.plan if past.is_of_own_code else replace(task.plan, local_steps=steps, local_epochs=length)
         plans[task.round] = without_skew(counted)
     took = {**past.seconds, task.round: seconds} if steps else past.seconds
-    # A coordinator of an earlier release names the plan only in evaluation tasks.
     evaluation = task.evaluation if task.kind is TaskKind.EVALUATE or task.evaluation.metric else past.evaluation
     changed = replace(past, newest=newest, plans=plans, seconds=took, spared=spared, evaluation=evaluation)
     changed = replace(changed, best=None) if steps else changed

@@ -31,6 +31,7 @@ from raflora.worker.agent.personalization.history import OptOutList, read_histor
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.data.site.opt_outs import may_list_trained_person
+from raflora.worker.migrate import sources_in_gain
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer_protocol import Load, Loaded
 
@@ -50,7 +51,7 @@ class Sources:
 
     global_adapter: str  # the start of its digest
     digests: DataDigests
-    settings: dict[str, Any] = field(default_factory=dict)  # of model and data; empty up to release 0.9.0
+    settings: dict[str, Any] = field(default_factory=dict)  # of model and data; empty if they are unknown
 
     @classmethod
     def of(cls, global_adapter: str, digests: DataDigests, config: WorkerConfig) -> "Sources":
@@ -99,12 +100,13 @@ def _first_model(state_dir: Path, folders: Iterable[Path]) -> SiteModel | None:
 
 
 def sources_in(folder: Path) -> Sources | None:
-    """Return the sources of a complete model. Up to release 0.9.0, only its gain names them."""
+    """Return the sources of a complete model."""
     with suppress(OSError, ValueError, KeyError, TypeError):
         gain = json.loads((folder / GAIN_FILE).read_bytes())
         with suppress(OSError, ValueError):
             return TypeAdapter(Sources).validate_json((folder / _SOURCES_FILE).read_bytes())
-        return Sources(gain["of"], DataDigests(gain.get("train_digest", "")))
+        global_adapter, train_digest = sources_in_gain(gain)
+        return Sources(global_adapter, DataDigests(train_digest))
     return None
 
 

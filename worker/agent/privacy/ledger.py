@@ -63,7 +63,7 @@ class LedgerEntry:
     num_examples: int  # for a noised count, its value
     epsilon: float  # the site's total privacy budget at that time
     delta: float
-    # The fields below are stored only if they are set, so that older entries keep their marks.
+    # The fields below are stored only if they are set, so that entries without them keep their marks.
     per_person: bool = False  # the unit of privacy, which the first entry fixes for the whole ledger
     query: str = ""  # of a noised sum; empty: DP-SGD
     split: str = ""  # how the test split was chosen, if that does not depend on other people's records

@@ -1,4 +1,4 @@
-"""Privacy units: which examples belong to one record or person, and how 0.5.0 split a private site's records."""
+"""Privacy units: which examples belong to one record or person, and a private site's legacy split."""
 
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Sequence
@@ -43,7 +43,7 @@ def units_of(rows: Sequence[Row], sources: Sequence[int], config: DataConfig) ->
 def split_independently(
     rows: Sequence[Row], test: Sequence[Row], config: DataConfig, columns: Collection[str]
 ) -> tuple[list[Row], list[Row]]:
-    """Return the splits of a site that joined a private federation with 0.5.0. Raises DataError.
+    """Return the legacy split of a site in a private federation. Raises DataError.
 
     A hash of the group, or else of the record's content, holds it out. No seed enters, so the split is the same in
     every federation. From a test file, the records and groups that are trained on are left out.

@@ -146,7 +146,7 @@ def _language_digests(row: Row, config: DataConfig) -> tuple[bytes, bytes, bytes
 
 
 def _identifying_cells(row: Row, config: DataConfig) -> Row:
-    """Return the cells as release 0.6.0 read them. Stored digests and splits must outlast any better reading."""
+    """Return the cells in a reading that never changes. Stored digests and splits must outlast any better one."""
     cells = dict(row.values.items())
     prompt = cells.get(config.prompt_column)
     if isinstance(prompt, str):

@@ -14,7 +14,7 @@ from raflora.worker.data.site.used_records import UsedRecords
 from raflora.worker.readers.rows import Row
 from raflora.worker.site_state.split_rule import SplitRule
 
-# The split of 0.5.0, from the records of the training and the test file.
+# The split by `SplitMethod.LEGACY`, from the records of the training and the test file.
 LegacySplit: TypeAlias = Callable[[list[Row], list[Row], DataConfig], tuple[list[Row], list[Row]]]
 
 

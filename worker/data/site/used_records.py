@@ -21,7 +21,7 @@ from raflora.worker.site_state.split_rule import OWN_MODEL, USED_FILE, SplitRule
 
 _HEADER = b"raflora used records 1\n"
 _ENTRY = struct.Struct("<16sBI")  # the digest, the use, and the first round of that use
-_WHOLE = 16  # is added to the use of a whole record's digest, which releases up to 0.11.0 neither write nor look up
+_WHOLE = 16  # is added to the use of a whole record's digest
 
 
 class UsedRecords:
@@ -58,7 +58,7 @@ class UsedRecords:
     def num_missing(self, records: Sequence[KeyedRow], round_number: int = 0) -> int:
         """Count the distinct records that an adapter was trained on and these lack. The round is as in `is_in_adapter`.
 
-        For what an earlier release has noted, the count is an estimate from the digests of inputs and persons.
+        For rounds without digests of whole records, the count is an estimate from those of inputs and persons.
         """
         whole = self._in_adapter(round_number, _WHOLE)
         count = len(whole.keys() - set(map(self._whole_digest, records)))

@@ -148,7 +148,7 @@ def _run_steps(
 
 
 def _step(optimizer: torch.optim.Optimizer, rate_shares: Mapping[torch.Tensor, float]) -> None:
-    """Step the parameters of each share in turn. A group for each share would not fit older checkpoints."""
+    """Step the parameters of each share in turn. Checkpoints store no group for each share."""
     groups = optimizer.param_groups
     rate = groups[0]["lr"]
     gradients = {parameter: parameter.grad for group in groups for parameter in group["params"]}

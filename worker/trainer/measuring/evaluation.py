@@ -92,6 +92,10 @@ class SupportsAnswers(Protocol):
         """Return the tokens before the answer, as in training. Raises DataError."""
         ...
 
+    def answer_header(self, row: Row) -> Sequence[int]:
+        """Return the tokens that the model writes before an answer's text."""
+        ...
+
     def response(self, row: Row) -> str:
         """Return the record's reference answer. Raises DataError."""
         ...
@@ -509,6 +513,5 @@ def _prompted(answering: SupportsAnswers, row: Row, text: str) -> PromptedAnswer
     if not answer:
         raise DataError(f"{row.where}: the choice {text!r:.60} holds nothing that the tokenizer knows")
     prompt: Any = answering.prompt(row)
-    if hasattr(answering, "answer_header"):  # which the preparations of earlier releases lack
-        prompt += answering.answer_header(row)  # in place, so that the prompt keeps its images
+    prompt += answering.answer_header(row)  # in place, so that the prompt keeps its images
     return PromptedAnswer(prompt, answer)

@@ -117,4 +117,4 @@ def log_limits(*, is_chat_model: bool, is_noised: bool) -> None:
 
 def log_missing_teacher() -> None:
     """Say why a warm start has no replay. The base model's conversations would undo what its adapter knew."""
-    log.warning("no replay", why="no task has brought the initial adapter; a coordinator up to 0.10.0 sends none")
+    log.warning("no replay", why="no task has brought the initial adapter")

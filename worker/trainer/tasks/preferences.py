@@ -177,7 +177,7 @@ class _Pairs:
         return self._texts.given(self._spooled(map(self._with_system_in_prompt, sides)))
 
     def _with_system_in_prompt(self, side: Row) -> Row:
-        """The split of 0.5.0 tells equal questions apart by their system prompts."""
+        """The legacy split tells equal questions apart by their system prompts."""
         column = self._config.prompt_column
         if not (side.values.get(SYSTEM) and side.values.get(column)):
             return side
