@@ -4,7 +4,7 @@ Exit codes are the same for every command:
 
     0    success; for `raflora health`: serving
     1    failure; for `raflora health`: not healthy
-    2    the command line or a settings file is invalid
+    2    the command line, a settings file, the site's data or its model is invalid
     3    the peer rejected the request
     4    the peer cannot be reached
     130  interrupted with Ctrl-C

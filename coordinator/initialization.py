@@ -231,7 +231,7 @@ class CoordinatorContext:
                 except (TooBusy, Unavailable) as error:
                     if self.engine.has_ended:
                         raise
-                    self.obstacle = f"{what}: {error}"
+                    self.obstacle = f"{what}: {error}; the coordinator tries again at least once a minute"
                     log.error("waiting for storage", what=what, why=str(error), pause_seconds=pause)
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, MAX_STORAGE_RETRY_SECONDS)
@@ -288,7 +288,9 @@ class CoordinatorContext:
 
     def warnings(self) -> list[str]:
         """Return a warning for each storage problem. docs/how-to/troubleshooting.md explains what to do."""
-        refusal = f"uploads are refused: {self.disk.refusal}" if self.disk.refusal else ""
+        refusal = (
+            self.disk.refusal and f"uploads are refused: {self.disk.refusal}; free disk space, or change that limit"
+        )
         last_error = "" if self.blobs.last_error in self.obstacle else self.blobs.last_error
         return [warning for warning in (self.obstacle, refusal, last_error) if warning]
 

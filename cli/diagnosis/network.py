@@ -14,7 +14,6 @@ from raflora.cli.diagnosis.checks import Check, Verdict, failed, ok, warning, wo
 from raflora.cli.diagnosis.classes import check_classes, unchecked_classes
 from raflora.cli.diagnosis.machine import check_private
 from raflora.cli.support.formatting import human_seconds, plain
-from raflora.cli.watching.advice import advice_for
 from raflora.common.auth.certificates import describe, read_certificate
 from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import IdentityFolder
@@ -172,7 +171,7 @@ async def _warnings(channel: grpc.aio.Channel, target: Target) -> list[Check]:
         status = await _status(channel, target)
     except RafloraError:
         return []  # a worker certificate, for example, has no access to the status
-    return [warning("status", plain(text), advice_for(text)) for text in status.warnings]
+    return [warning("status", plain(text)) for text in status.warnings]
 
 
 async def _status(channel: grpc.aio.Channel, target: Target) -> status_pb2.FederationStatus:

@@ -11,7 +11,6 @@ from typing import Any
 
 from raflora.cli.reports.metrics_text import baseline_verdict, gains_words, mean_scope, text_of
 from raflora.cli.support.formatting import named
-from raflora.cli.watching.advice import advice_for
 from raflora.cli.watching.gain_chart import gain_chart
 from raflora.cli.watching.summary import (
     answers_in,
@@ -78,7 +77,7 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
         "seconds_left": seconds_left(status, recent_seconds),
         "states": dict(sorted(Counter(conditions).items(), key=lambda both: _ORDER[both[0]])),
         "sites": _most_urgent(status.assignments, conditions),
-        "warnings": [{"text": warning, "advice": advice_for(warning)} for warning in status.warnings],
+        "warnings": list(status.warnings),
         "forecast": shown_forecast(status),
         "best": _best(status),
         "gains": _gains(status),

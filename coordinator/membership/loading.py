@@ -96,7 +96,9 @@ class PendingJoins:
     def warnings(self, now: float) -> list[str]:
         """Return warnings for the most recent failed joins. A warning clears when its worker joins."""
         reasons = [
-            f"a worker could not join: {why}" for at, why in self._failed.values() if now - at < _FAILURE_SECONDS
+            f"a worker could not join: {why}; `raflora doctor` at that site finds most causes"
+            for at, why in self._failed.values()
+            if now - at < _FAILURE_SECONDS
         ]
         return reasons[-_MAX_WARNINGS:]
 

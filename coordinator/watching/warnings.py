@@ -1,6 +1,6 @@
 """Warnings for the operator, derived from the state by pure functions that neither log nor decide anything.
 
-cli/watching/advice.py adds advice to some warnings. It recognizes them by their wording, so check it before rewording.
+A warning's sentence holds its own advice. Screens show it as it is, and no code reads its wording.
 """
 
 import math
@@ -28,6 +28,7 @@ GROWTH = 2.0  # norm growth over SPAN rounds; healthy runs show 1.3 to 1.6, and 
 # In these methods, the clients that train a rank index determine it fully, however few they are.
 _OWNERS_DECIDE = frozenset({"rb-lora", "replication"})
 _WEIGHT_FLOOR = "method raflora and an aggregation.weight_floor (such as 0.3)"
+_HAS_PAUSED = "the federation paused itself: run `raflora resume` when the sites are available again"
 _HAS_DIVERGED = "the federation paused itself because training diverged: lower the learning rate with `raflora set`"
 
 
@@ -54,12 +55,12 @@ def warnings_of(state: State, options: MethodOptions) -> list[str]:
             )
     if state.is_paused and state.pause_reason:
         # The status line already gives the reason.
-        warnings.append(_HAS_DIVERGED if has_paused_for_divergence(state) else "the federation paused itself")
+        warnings.append(_HAS_DIVERGED if has_paused_for_divergence(state) else _HAS_PAUSED)
     signs = (*participation_warnings(state), *training_warnings(state.kept_history, options))
     signs += (*coverage_warnings(state), *evaluation_warnings(state))
-    found = [*warnings, *_unmeasured(state), *(sign.sentence for sign in signs)]
     is_private = rules is not None and rules.protection is Protection.PRIVATE
-    return sorted(found, key=lambda sentence: not (is_private and sentence.startswith(NO_BETTER)))
+    urgent = [sign.sentence for sign in signs if is_private and sign.about == NO_BETTER]
+    return [*urgent, *warnings, *_unmeasured(state), *(sign.sentence for sign in signs if sign.sentence not in urgent)]
 
 
 def _unmeasured(state: State) -> Iterator[str]:
@@ -131,7 +132,10 @@ def coverage_warnings(state: State) -> tuple[HealthWarning, ...]:
             about = f"{_ranks(low, high)} were trained by nobody"
             more = ", ..." if len(names) > _SHOWN else ""
             owners = f"{', '.join(names[:_SHOWN])}{more}"
-            message = f"{_ranks(low, high)} were not trained by any client for {rounds} rounds: {owners}"
+            message = (
+                f"{_ranks(low, high)} were not trained by any client for {rounds} rounds: {owners}; bring back a site "
+                "of that rank, or run `raflora evict` for sites that will not return"
+            )
             signs.append(HealthWarning(about, message))
     return tuple(signs)
 

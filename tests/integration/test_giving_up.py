@@ -17,6 +17,7 @@ from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.config import CoordinatorAddress, SitePolicy
 
 LOG = "see the worker's log for details"
+DOCTOR = "`raflora doctor` at that site finds most causes"
 
 
 @pytest.fixture
@@ -55,7 +56,7 @@ async def test_the_status_names_a_worker_that_failed_to_join_until_it_joins(site
         with pytest.raises(TaskFailed):
             await work(site.config().model_copy(update={"coordinator": where}), TRAINER, InstantClock().clock)
         status = await observer.see()
-        assert status.warnings == [f"a worker could not join: client 'ada': data_error: {LOG}"]
+        assert status.warnings == [f"a worker could not join: client 'ada': data_error: {LOG}; {DOCTOR}"]
         assert status.explanation.endswith("; not taking part: ada")
         async with clients_of(address, {"ada": 2}):
             assert not (await observer.see()).warnings

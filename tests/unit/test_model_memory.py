@@ -98,13 +98,9 @@ def trained(model: AdaptedModel, start: Adapter, folder: Path, **plan: Any) -> A
     preparation = model.task.prepare(model.folder, model.base, model.labels, config)
     data = load_data(config, preparation, seed=1, offline=True)
     write_adapter(model, start, scaling=1.0)
-    todo: Any = {
-        "collator": preparation.collator,
-        "options": TrainingOptions(memory_batch=2),
-        "report": lambda *_: None,
-    }
-    train(model, data.train, dataclasses.replace(PLAN, **plan), **todo)
-    evaluate(model, data.test, **todo)  # in between, as in a federation
+    todo: Any = {"collator": preparation.collator, "report": lambda *_: None}
+    train(model, data.train, dataclasses.replace(PLAN, **plan), options=TrainingOptions(memory_batch=2), **todo)
+    evaluate(model, data.test, memory_batch=2, **todo)  # in between, as in a federation
     return read_adapter(model)
 
 

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 from canned_coordinator import finished, training
 
-from raflora.cli.watching.advice import advice_for
 from raflora.cli.web import overview
 from raflora.cli.web.curves import MAX_LINES, curve_point, json_number
 from raflora.cli.web.overview import MAX_SHOWN, build_overview
@@ -59,17 +58,6 @@ def test_the_time_left_is_estimated_from_the_last_rounds() -> None:
     assert build_overview(status, [])["seconds_left"] is None
     assert build_overview(status, [10.0, 14.0])["seconds_left"] == 120.0
     assert build_overview(finished(), [10.0])["seconds_left"] is None
-
-
-def test_advice_is_added_to_warnings_that_have_none() -> None:
-    assert "`raflora resume`" in advice_for("the federation paused itself")
-    assert "site of that rank" in advice_for("ranks 9-16 were not trained by any client for 3 rounds")
-    assert (
-        advice_for("ranks 9-16 had at most one client in each of the last 3 rounds: let more clients take part") == ""
-    )
-    assert advice_for("something new") == ""
-    assert "disk space" in advice_for("round 3 is closed but not yet published: no room is left")
-    assert advice_for("round 3 is closed but not yet published: the object store s3://b/p is full: free up space") == ""
 
 
 def test_of_many_sites_a_round_keeps_the_range() -> None:
