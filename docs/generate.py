@@ -78,8 +78,8 @@ def _cli() -> Iterator[str]:
         "same commands and options, and with `--all` everything on this page."
     )
     yield _table(("Command", "What it does", "Everyday options"), map(_everyday_row, everyday.COMMANDS))
-    for name, command in _subcommands(command_line.app):
-        yield from _command(f"raflora {name}", command, level=2)
+    for name, command, others in _subcommands(command_line.app):
+        yield from _command(f"raflora {name}", command, others, level=2)
     yield "## Connection options"
     yield "The commands that call the coordinator share these options."
     shared = [argument for argument in _arguments(command_line.app["status"]) if _is_connection_option(argument)]
@@ -95,15 +95,19 @@ def _everyday_row(name: str) -> tuple[str, str, str]:
     return link, inspect.cleandoc(command.help).partition("\n")[0], options
 
 
-def _subcommands(app: App) -> Iterator[tuple[str, App]]:
-    """Yield the commands in the order of their registration, without aliases and flags."""
-    return ((name, app[name]) for name in app if not name.startswith("-") and name not in app[name].alias)
+def _subcommands(app: App) -> Iterator[tuple[str, App, list[str]]]:
+    """Yield the commands in the order of their registration, each with its name and aliases."""
+    names: dict[int, list[str]] = {}
+    for name in app:
+        if not name.startswith("-"):
+            names.setdefault(id(app[name]), []).append(name)
+    return ((name, app[name], aliases) for name, *aliases in names.values())
 
 
-def _command(name: str, command: App, level: int) -> Iterator[str]:
+def _command(name: str, command: App, aliases: list[str], level: int) -> Iterator[str]:
     yield f"{'#' * level} {name}"
     yield _escape(inspect.cleandoc(command.help).partition("\nArgs:")[0].strip())
-    yield " ".join(f"`raflora {alias}` is an alias." for alias in command.alias)
+    yield " ".join(f"`raflora {alias}` is an alias." for alias in aliases)
     if command.default_command:
         arguments = _arguments(command)
         positional = [argument for argument in arguments if not argument.name.startswith("-")]
@@ -118,8 +122,8 @@ def _command(name: str, command: App, level: int) -> Iterator[str]:
         yield _table(("Advanced option", "Default", "Description"), map(_option_row, advanced))
         if len(own) < len(arguments):
             yield "The command also takes the [connection options](#connection-options)."
-    for inner_name, inner in _subcommands(command):
-        yield from _command(f"{name} {inner_name}", inner, level + 1)
+    for inner_name, inner, others in _subcommands(command):
+        yield from _command(f"{name} {inner_name}", inner, others, level + 1)
 
 
 def _arguments(command: App) -> list[Argument]:

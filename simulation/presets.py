@@ -1,4 +1,4 @@
-"""The settings behind an arm's `preset`: what `raflora init` writes, and two older sets to compare it with."""
+"""The settings behind an arm's `preset`: what `raflora init` writes, and two fixed sets to compare it with."""
 
 from typing import Any, Literal, TypeAlias
 
@@ -18,13 +18,13 @@ Preset: TypeAlias = Literal[
 ]
 
 # The rows of the preset `init-0.5.0`, in the columns of common/recipe/defaults.py.
-_WITH_HEAD_0_5 = Defaults(True, "mean", True, True, 1, 8, 40, 128)
-_WITH_TEXTS_0_5 = Defaults(False, "mean", True, True, 1, 4, 40, 128)
-_OTHERS_0_5 = {
+_WITH_HEAD = Defaults(True, "mean", True, True, 1, 8, 40, 128)
+_WITH_TEXTS = Defaults(False, "mean", True, True, 1, 4, 40, 128)
+_OTHERS = {
     CUSTOM: Defaults(False, "mean", True, True, 1, 8, 40, 128),
     IMAGE_TEXT: Defaults(False, "moments", True, True, 1, 8, 4, 256, is_language_model=True),
 }
-_LANGUAGE_MODELS_0_5: dict[str, dict[str, Any]] = {
+_LANGUAGE_MODELS: dict[str, dict[str, Any]] = {
     "adapter": {"core_merge": "mean", "bases": "random"},
     "training": {"drift_correction": True, "final_fraction": 0.4},
 }
@@ -39,9 +39,9 @@ def preset_settings(
     if preset == "init-recipe-5":
         return row_settings(RECIPE_5, narrowest_layer=narrowest_layer, per_rank=per_rank)
     if preset == "init-0.5.0":
-        usual = _WITH_TEXTS_0_5 if task and not task_spec(task).has_head else _WITH_HEAD_0_5
-        settings = row_settings(_OTHERS_0_5.get(task, usual), narrowest_layer=narrowest_layer, per_rank=per_rank)
-        further = _LANGUAGE_MODELS_0_5 if task == "causal-lm" else {}
+        usual = _WITH_TEXTS if task and not task_spec(task).has_head else _WITH_HEAD
+        settings = row_settings(_OTHERS.get(task, usual), narrowest_layer=narrowest_layer, per_rank=per_rank)
+        further = _LANGUAGE_MODELS if task == "causal-lm" else {}
         return {name: values | further.get(name, {}) for name, values in settings.items()}
     if preset != "init-0.3.0":
         recipe: RecipeChoice = "4" if preset.endswith("recipe-4") else "5"

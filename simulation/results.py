@@ -239,7 +239,10 @@ def write_results(results: Results, folder: Path) -> None:
 
 
 def write_parquet(results: Results, folder: Path) -> None:
-    """Write the result tables as Parquet files. Raises ModuleNotFoundError if pyarrow is not installed."""
+    """Write the result tables as Parquet files.
+
+    Raises ModuleNotFoundError if pyarrow is not installed, and ConfigError if another file has a table's name.
+    """
     import pyarrow  # noqa: PLC0415 - optional dependency
     import pyarrow.parquet  # noqa: PLC0415
 
@@ -250,7 +253,21 @@ def write_parquet(results: Results, folder: Path) -> None:
         ordered = [values_of(row) for row in sorted(rows, key=_by_key)]
         columns = [[values[index] for values in ordered] for index in range(len(schema))]
         table = pyarrow.table(dict(zip(schema.names, columns, strict=True)), schema=schema)
-        pyarrow.parquet.write_table(table, folder / FILE_NAMES[kind].replace(".csv", ".parquet"))
+        path = (folder / FILE_NAMES[kind]).with_suffix(".parquet")
+        if path.exists() and not _is_parquet_table(path):
+            raise ConfigError(f"{path}: exists, and this command did not write it; delete it or choose another --out")
+        pyarrow.parquet.write_table(table, path)
+
+
+def _is_parquet_table(path: Path) -> bool:
+    """Return whether the file is a Parquet table whose rows start with a run's key."""
+    import pyarrow.parquet  # noqa: PLC0415
+
+    key = [each.name for each in fields(RunKey)]
+    try:
+        return bool(pyarrow.parquet.read_schema(path).names[: len(key)] == key)
+    except pyarrow.ArrowInvalid:
+        return False
 
 
 def _by_key(row: Row) -> RunKey:

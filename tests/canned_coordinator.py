@@ -45,6 +45,7 @@ def summary(round: int, *, accuracy: float = 0.5) -> status_pb2.RoundSummary:
         evaluations=[status_pb2.EvaluationSummary(client_id="ada", lora_rank=2, num_examples=10)],
         accuracy=accuracy,
         eval_loss=0.75,
+        federated_metrics={"accuracy": accuracy, "eval_loss": 0.75},
         bytes_sent=3 << 20,
         bytes_received=1536,
         training_seconds=10,
@@ -106,6 +107,7 @@ def finished() -> status_pb2.FederationStatus:
     """A finished federation."""
     status = training(round=20)
     status.phase = status_pb2.PHASE_FINISHED
+    status.has_finished = True
     status.explanation = "all 20 rounds are done"
     del status.assignments[:]
     return status

@@ -22,10 +22,9 @@ def check_hub(config: ModelConfig) -> list[Check]:
         return []
     if check_model(config).verdict is Verdict.FAILED:
         return []
-    try:  # installed with the training libraries; its httpx differs between major versions
-        from huggingface_hub.utils import get_session, httpx  # type: ignore[attr-defined]  # noqa: PLC0415
-    except ImportError:
-        return []
+    # The library's httpx differs between its major versions.
+    from huggingface_hub.utils import get_session, httpx  # type: ignore[attr-defined]  # noqa: PLC0415
+
     has_copy = is_cached(config)
     host = urlsplit(hub).hostname
     if has_copy and _COMMIT.fullmatch(config.revision or ""):

@@ -219,7 +219,7 @@ def _is_same(key: str, value: Any, earlier: Settings) -> bool:
     """Return whether the earlier settings have this value. Two spellings of one path are the same."""
     if key in earlier and key in (*_FOLLOWING, _TOKEN_FILE):
         return len({Path(str(each)).expanduser().resolve() for each in (value, earlier[key])}) == 1
-    return earlier.get(key) == value
+    return bool(earlier.get(key) == value)
 
 
 def _earlier_settings(file: Path, token: JoinToken) -> Settings:

@@ -42,10 +42,11 @@ async def personalize(
 ) -> None:
     """Train a personalized adapter and measure the site's gain.
 
-    Fine-tunes the global adapter on this site's data: a language model for one or two passes. For a classifier, also
-    tries the global adapter with this site's class prior. Then trains a local-only baseline, and compares them by the
-    federation's metric. A running worker does this between rounds. A finished result is only printed, and another
-    data.test only scores the model. Nothing leaves the site. After Ctrl-C, run the same command to resume.
+    Fine-tunes the global adapter on this site's data. A language model gets at most two passes, and none if it already
+    knows the site's facts. A classifier is also tried with this site's class prior. Then trains a local-only baseline,
+    compares them on held-out records, and keeps one model. A running worker does this between rounds. A finished
+    result is only printed, and another data.test only scores the model. Nothing leaves the site. After Ctrl-C, run the
+    same command to resume.
     """
     if (state is None) == (config is None):
         raise ConfigError("raflora personalize: pass either the worker's state folder or its settings with --config")

@@ -5,23 +5,22 @@ The files come from a local folder or the Hugging Face Hub. Hub requests are ano
 
 import json
 import re
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from http import HTTPStatus
-from http.client import HTTPException
-from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, BinaryIO
-from urllib.error import HTTPError
-from urllib.request import urlopen
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any
+
+from safetensors import SafetensorError, safe_open
 
 from raflora.common.settings import hub_address
 
-HUB_SECONDS = 10.0  # timeout of one Hub request
-_MAX_BYTES = 64 << 20  # limit for a JSON file or header; a checkpoint's tensor names take a few hundred kilobytes
-_LENGTH_BYTES = 8  # a safetensors file starts with the length of its header
+if TYPE_CHECKING:
+    from huggingface_hub import HfApi
+
+_OTHER_FORMAT = "is not in the format that transformers writes"
 _HUB_ID = re.compile(r"[\w.-]+(/[\w.-]+)?", re.ASCII)
 _UNNAMED = re.compile(r"LABEL_\d+")
 _SHARD = re.compile(r"[\w.-]+\.safetensors", re.ASCII)
@@ -53,7 +52,7 @@ class ModelMetadata:
 
 
 def read_metadata(model: str) -> ModelMetadata:
-    """Read config.json from a folder or a Hub ID. Raises NotDescribed if it cannot be read."""
+    """Read config.json from a folder or a Hub ID. Raises MetadataUnavailable if it cannot be read."""
     content = read_json(model, "config.json")
     family, classes, labels = (content.get(key) for key in ("model_type", "architectures", "id2label"))
     names = [str(name) for name in labels.values()] if isinstance(labels, dict) else []
@@ -118,7 +117,7 @@ def has_only_pickled_weights(model: str) -> bool:
     pickled, safe = ((name, f"{name}.index.json") for name in ("pytorch_model.bin", "model.safetensors"))
     try:
         return any(map(exists, pickled)) and not any(map(exists, safe))
-    except (HTTPException, OSError):  # a request without an answer does not show that a file is missing
+    except MetadataUnavailable:  # a request without an answer does not show that a file is missing
         return False
 
 
@@ -128,7 +127,7 @@ def lacks_chat_template(model: str) -> bool:
         if read_json(model, "tokenizer_config.json").get("chat_template"):
             return False
         return not any(_exists(model, name) for name in ("chat_template.jinja", "chat_template.json"))
-    except (MetadataUnavailable, HTTPException, OSError):
+    except MetadataUnavailable:
         return False
 
 
@@ -137,9 +136,7 @@ def local_copy(model: str, revision: str | None = None) -> str:
     folder = Path(model).expanduser()
     if folder.is_dir():
         return str(folder)
-    if not (_HUB_ID.fullmatch(model) and find_spec("huggingface_hub")):
-        return model
-    from huggingface_hub import try_to_load_from_cache  # noqa: PLC0415 - optional
+    from huggingface_hub import try_to_load_from_cache  # noqa: PLC0415 - slow to import
 
     for name in ("model.safetensors", "model.safetensors.index.json"):
         with suppress(ValueError):  # not a valid ID
@@ -149,9 +146,9 @@ def local_copy(model: str, revision: str | None = None) -> str:
 
 
 def read_tensor_names(model: str) -> frozenset[str]:
-    """Return the names of the tensors in the model's checkpoint. Raises NotDescribed if they cannot be read."""
+    """Return the names of the tensors in the model's checkpoint. Raises MetadataUnavailable if they cannot be read."""
     try:
-        return frozenset(read_json(model, "model.safetensors"))
+        return frozenset(_read_shapes(model, "model.safetensors"))
     except MetadataUnavailable:
         return frozenset(read_json(model, "model.safetensors.index.json").get("weight_map") or ())
 
@@ -159,54 +156,73 @@ def read_tensor_names(model: str) -> frozenset[str]:
 def read_tensor_shapes(model: str) -> Shapes:
     """Return the shapes of the checkpoint's tensors, from the header of each file. Raises MetadataUnavailable."""
     index = read_settings(model, "model.safetensors.index.json").get("weight_map")
-    shapes = {}
+    shapes: dict[str, tuple[int, ...]] = {}
     for file in sorted(set(map(str, index.values()))) if isinstance(index, dict) else ["model.safetensors"]:
         if not _SHARD.fullmatch(file):
             raise MetadataUnavailable(f"the index of {model} names {file!r}; expected a safetensors file beside it")
-        for name, entry in read_json(model, file).items():
-            shape = entry.get("shape") if isinstance(entry, dict) else None
-            if isinstance(shape, list) and all(isinstance(side, int) for side in shape):
-                shapes[name] = tuple(shape)
+        shapes |= _read_shapes(model, file)
     return shapes
 
 
 def read_json(model: str, name: str) -> Mapping[str, Any]:
-    """Parse a JSON file, or the header of a safetensors file. Raises MetadataUnavailable."""
-    try:
-        with _opened(model, name) as file:
-            is_json = name.endswith(".json")
-            length = _MAX_BYTES if is_json else int.from_bytes(file.read(_LENGTH_BYTES), "little")
-            found = json.loads(file.read(min(length, _MAX_BYTES)))
-    except HTTPError as error:
-        why = f"{error.code} {error.reason}"
-        raise MetadataUnavailable(f"the Hub does not serve {name} of {model} without a login ({why})") from None
-    except (HTTPException, OSError) as error:
-        raise MetadataUnavailable(f"{name} of {model} cannot be read ({getattr(error, 'reason', error)})") from None
-    except ValueError:
-        found = None
+    """Parse one of the model's JSON files. Raises MetadataUnavailable."""
+    folder = Path(model).expanduser()
+    with _reading(model, name):
+        found = json.loads((folder / name).read_bytes() if folder.is_dir() else _download(model, name))
     if not isinstance(found, dict):
-        raise MetadataUnavailable(f"{name} of {model} is not in the format that transformers writes")
+        raise MetadataUnavailable(f"{name} of {model} {_OTHER_FORMAT}")
     return found
+
+
+def _download(model: str, name: str) -> bytes:
+    # Unlike a download, which is retried, this fails at once on a machine that cannot reach the Hub.
+    if not _exists(model, name):
+        raise MetadataUnavailable(f"the Hub does not serve {name} of {model} without a login")
+    # In the usual cache, a newer revision without weights would hide the one that a worker has.
+    with _hub(model, name) as hub, TemporaryDirectory() as cache:
+        return Path(hub.hf_hub_download(model, name, cache_dir=cache)).read_bytes()
+
+
+def _read_shapes(model: str, name: str) -> Shapes:
+    if (folder := Path(model).expanduser()).is_dir():
+        with _reading(model, name), safe_open(folder / name, "numpy") as file:
+            return {key: tuple(file.get_slice(key).get_shape()) for key in file.keys()}  # noqa: SIM118 - no dict
+    with _hub(model, name) as hub:
+        tensors = hub.parse_safetensors_file_metadata(model, name).tensors
+    return {key: tuple(tensor.shape) for key, tensor in tensors.items()}
 
 
 def _exists(model: str, name: str) -> bool:
+    if (folder := Path(model).expanduser()).is_dir():
+        return (folder / name).is_file()
+    with _hub(model, name) as hub:
+        return hub.file_exists(model, name)
+
+
+@contextmanager
+def _reading(model: str, name: str) -> Iterator[None]:
     try:
-        with _opened(model, name):
-            return True
-    except HTTPError as error:
-        if error.code != HTTPStatus.NOT_FOUND:
-            raise
-        return False
-    except (MetadataUnavailable, FileNotFoundError):
-        return False
+        yield
+    except OSError as error:
+        raise MetadataUnavailable(f"{name} of {model} cannot be read ({error})") from None
+    except (ValueError, SafetensorError):
+        raise MetadataUnavailable(f"{name} of {model} {_OTHER_FORMAT}") from None
 
 
-def _opened(model: str, name: str) -> BinaryIO:
-    folder = Path(model).expanduser()
-    if folder.is_dir():
-        return (folder / name).open("rb")
-    hub = hub_address() if _HUB_ID.fullmatch(model) else ""
-    if not hub:
+@contextmanager
+def _hub(model: str, name: str) -> Iterator["HfApi"]:
+    """Yield an anonymous client of the Hub, and turn its errors into MetadataUnavailable."""
+    if not (_HUB_ID.fullmatch(model) and hub_address()):
         raise MetadataUnavailable(f"there is no folder {model} on this machine, and it cannot be looked up on the Hub")
-    found: BinaryIO = urlopen(f"{hub}/{model}/resolve/main/{name}", timeout=HUB_SECONDS)  # noqa: S310 - only http(s)
-    return found
+    from huggingface_hub import HfApi, errors  # noqa: PLC0415 - slow to import
+    from huggingface_hub.utils import httpx  # type: ignore[attr-defined]  # noqa: PLC0415
+
+    try:
+        yield HfApi(hub_address(), token=False)
+    except errors.HfHubHTTPError as error:
+        why = f"{error.response.status_code} {error.response.reason_phrase}"
+        raise MetadataUnavailable(f"the Hub does not serve {name} of {model} without a login ({why})") from None
+    except (OSError, httpx.HTTPError, errors.SafetensorsParsingError) as error:
+        raise MetadataUnavailable(f"{name} of {model} cannot be read ({error})") from None
+    except (httpx.InvalidURL, ImportError, ValueError):  # the text of these may quote the proxy's password
+        raise MetadataUnavailable(f"{name} of {model} cannot be read: the ID or a proxy variable is invalid") from None

@@ -29,7 +29,7 @@ def _fill(table: Any, values: Mapping[str, Any], given: Mapping[str, Any], comme
             _fill(table[key], values[key], given.get(key, {}), own)
         elif key in values:
             table[key] = values[key]
-            item = (table if isinstance(table, tomlkit.TOMLDocument) else table.value).item(key)
+            item: Any = (table if isinstance(table, tomlkit.TOMLDocument) else table.value).item(key)
             if key in comments:
                 item.trivia.comment = comments[key] and f"# {comments[key]}"
             width = max(2, _COMMENT_COLUMN - len(f"{key} = {item.as_string()}"))

@@ -177,8 +177,8 @@ def _check_baseline(experiment: "ExperimentConfig", baseline: str) -> None:
 
 def _write(compared: _Comparison, page: Path, plots: Path) -> None:
     """Write the HTML report and the plots."""
+    from raflora.cli.studies.pooled import write_plots  # noqa: PLC0415
     from raflora.simulation.report.figures import draw_all  # noqa: PLC0415 - matplotlib
-    from raflora.simulation.report.plotting import write_png  # noqa: PLC0415
     from raflora.simulation.report.render import ExperimentReport, render  # noqa: PLC0415
     from raflora.simulation.runner import missing_runs, name_of  # noqa: PLC0415
 
@@ -194,12 +194,14 @@ def _write(compared: _Comparison, page: Path, plots: Path) -> None:
         missing=tuple(name_of(plan) for plan in missing_runs(experiment, outcome)),
     )
     check_replaceable(page, _PAGE_MARK)
+    arms = [arm.name for arm in experiment.arms]
+    stages = sorted({run.key.stage for run in outcome.results.runs} - {TUNING})
+    drawn = {
+        f"{stage}-{plot.name}": plot for stage in stages for plot in draw_all(outcome.results.of_stage(stage), arms)
+    }
+    write_plots(drawn, plots, results=compared.folder)
     page.parent.mkdir(parents=True, exist_ok=True)
     page.write_text(render(report), encoding="utf-8")
-    stages = {run.key.stage for run in outcome.results.runs} - {TUNING}
-    for stage in sorted(stages):
-        for plot in draw_all(outcome.results.of_stage(stage), [arm.name for arm in experiment.arms]):
-            write_png(plot, plots / f"{stage}-{plot.name}.png")
 
 
 def _print_comparison(compared: _Comparison, page: Path, plots: Path, console: Console) -> dict[str, Any]:

@@ -1,8 +1,8 @@
-"""The summaries of `raflora compare real` and `raflora compare pooled`: a table, the same rows as CSV, and plots."""
+"""The plots that `raflora compare` writes, and its summaries of benchmarks: a table, and the same rows as CSV."""
 
 import csv
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,9 +11,9 @@ from rich.table import Table
 from rich.text import Text
 
 from raflora.cli.support.formatting import plain
-from raflora.cli.support.output import open_table
+from raflora.cli.support.output import check_replaceable, open_table
 from raflora.simulation.experiment import ExperimentConfig
-from raflora.simulation.report.plotting import write_png
+from raflora.simulation.report.plotting import PNG_SOFTWARE, Plot, write_png
 from raflora.simulation.report.pooled import DEFAULT, EARLIER, FLEXLORA, LOCAL, LOSS, POOLED, ROLES, Gap, gap_plot
 from raflora.simulation.report.real_sources import benchmark_rows, curves_plot
 from raflora.simulation.report.tables import decimals, points
@@ -27,8 +27,7 @@ def summarize(gaps: Sequence[Gap], folder: Path, plots: Path, console: Console) 
     """Print the table, write the CSV file and the plots, and return the summary as data for the JSON output."""
     rows = [_row(gap, role) for gap in gaps for role in ROLES if role in gap.scores]
     _write_csv(folder / SUMMARY_FILE, rows)
-    for plot in map(gap_plot, gaps):
-        write_png(plot, plots / f"{plot.name}.png")
+    write_plots({plot.name: plot for plot in map(gap_plot, gaps)}, plots, results=folder)
     console.print(Text("\nGap to pooled training: test scores in %, or the test loss", style="bold"), _table(gaps))
     console.print(f"Summary: {folder / SUMMARY_FILE}\nPlots:   {plots}", soft_wrap=True)
     return {"summary": str(folder / SUMMARY_FILE), "pictures": str(plots), "rows": rows}
@@ -55,16 +54,28 @@ def summarize_real(
     rows = [{key: _rounded(value) if isinstance(value, float) else value for key, value in row.items()} for row in rows]
     _write_csv(file := folder / f"{name}.csv", rows)
     if name == "real":
-        write_png(curves_plot(comparisons), plots / "real-sources.png")
+        write_plots({"real-sources": curves_plot(comparisons)}, plots, results=folder)
     console.print(Text("\nTest scores in %, and test losses after calibration", style="bold"), table)
     console.print(f"Summary: {file}\nPlots:   {plots}", soft_wrap=True)
     return {"summary": str(file), "pictures": str(plots), "rows": rows}
 
 
+def write_plots(plots: Mapping[str, Plot], folder: Path, *, results: Path) -> None:
+    """Write each plot as NAME.png. Raises ConfigError, and writes none, if that would replace another picture."""
+    # Stored results may hold plots that name only the library that drew them.
+    mark = "Matplotlib" if folder.parent == results else PNG_SOFTWARE
+    for name in plots:
+        check_replaceable(folder / f"{name}.png", mark)
+    for name, plot in plots.items():
+        write_png(plot, folder / f"{name}.png")
+
+
 def _write_csv(path: Path, rows: Sequence[dict[str, Any]]) -> None:
+    names = list(rows[0]) if rows else []
+    check_replaceable(path, ",".join(names[:3]))
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("w", encoding="utf-8", newline="") as file:
-        writer = csv.DictWriter(file, list(rows[0]) if rows else [], lineterminator="\n")
+        writer = csv.DictWriter(file, names, lineterminator="\n")
         writer.writeheader()
         writer.writerows(rows)
 
@@ -82,7 +93,7 @@ def _row(gap: Gap, role: str) -> dict[str, Any]:
         "score": _rounded(score.final.mean),
         "score_sd": _rounded(score.final.sd),
         "over_pooled": _rounded(gap.ratio) if is_default else None,
-        "rounds_to_score_of_0.3.0": gap.rounds_to_earlier if is_default else None,
+        f"rounds_to_score_of_{EARLIER}": gap.rounds_to_earlier if is_default else None,
     }
 
 

@@ -113,7 +113,7 @@ def check_replaceable(path: Path | None, mark: str) -> None:
         return
     with path.open("rb") as file:
         start = file.read(_READ_BYTES)
-    if start and mark.encode() not in start:
+    if start.strip() and mark.encode() not in start:
         raise ConfigError(f"{path}: exists, and this command did not write it; delete it or choose another name")
 
 

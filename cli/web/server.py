@@ -62,7 +62,11 @@ class _Connection(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self.loop.call_later(IDLE_TIMEOUT_SECONDS, lambda: self.cycle or transport.close())
+        self.loop.call_later(IDLE_TIMEOUT_SECONDS, self._close_if_unused)
+
+    def _close_if_unused(self) -> None:
+        if not self.cycle:
+            self.transport.close()
 
 
 async def serve(settings: Settings) -> None:
@@ -108,13 +112,14 @@ def _reloading_tls(settings: Settings) -> ssl.SSLContext:
         context.load_cert_chain(settings.certificate, settings.key or None)
         return context
 
+    newest = loaded(None)
+
     def choose(connection: Any, *_: object) -> None:
         nonlocal newest
         with suppress(OSError):
             newest = loaded(file_stamp_of(Path(settings.certificate)))
         connection.context = newest
 
-    newest = loaded(None)
     newest.sni_callback = choose
     return newest
 

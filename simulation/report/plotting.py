@@ -27,6 +27,7 @@ _REFERENCE_COLOUR = "#8a8f98"
 _REFERENCE_DASHES: tuple[Any, ...] = ((0, (1, 1.5)), (0, (6, 2, 1, 2)), (0, (8, 3)))
 
 _FONT_SIZE = 9.0
+PNG_SOFTWARE = "raflora, with Matplotlib"  # tells the plots from other pictures, which must not be replaced
 _DOTS_PER_INCH = 160
 _LEFT_HALF = 0.5  # as a fraction of the axis width
 _LABEL_GAP = 0.058  # as a fraction of the axis height; labels closer than this overlap
@@ -163,7 +164,9 @@ def write_png(picture: Plot, path: Path) -> None:
     """Write the plot as a PNG file with a white background."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with _reproducible(picture.name):
-        picture.figure.savefig(path, format="png", dpi=_DOTS_PER_INCH, facecolor=PAPER)
+        picture.figure.savefig(
+            path, format="png", dpi=_DOTS_PER_INCH, facecolor=PAPER, metadata={"Software": PNG_SOFTWARE}
+        )
 
 
 def _reproducible(salt: str) -> Any:

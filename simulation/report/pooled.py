@@ -19,7 +19,7 @@ from raflora.simulation.schedule import BEST, FINISHED, SAME
 
 POOLED = "pooled"
 DEFAULT = "default"
-EARLIER = "default of 0.3.0"
+EARLIER = "init-0.3.0"  # the preset that the default is measured against
 FLEXLORA = "FlexLoRA"
 LOCAL = "local-only"
 LOWER_RATE = "default, lower rate"
@@ -56,7 +56,7 @@ class Gap:
 
     @property
     def rounds_to_earlier(self) -> int | None:
-        """The first evaluated round in which the default reaches the final score of 0.3.0's default, if it does."""
+        """The first evaluated round in which the default reaches the final score of the EARLIER preset, if it does."""
         if not {DEFAULT, EARLIER} <= self.scores.keys():
             return None
         sign = -1 if self.metric == LOSS else 1
@@ -106,7 +106,7 @@ def _role_of(experiment: ExperimentConfig, arm: Arm) -> str:
     if arm.pooled or arm.alone:
         return POOLED if arm.pooled else LOCAL
     if arm.preset != "init":
-        return EARLIER if arm.preset else FLEXLORA if arm.method == "flexlora" else ""
+        return EARLIER if arm.preset == EARLIER else FLEXLORA if arm.method == "flexlora" and not arm.preset else ""
     rate = experiment.for_arm(arm).training.learning_rate
     usual = experiment.for_arm(Arm(name=arm.name, preset="init")).training.learning_rate
     return DEFAULT if rate == usual else LOWER_RATE if rate < usual else HIGHER_RATE

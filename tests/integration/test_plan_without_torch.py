@@ -25,7 +25,7 @@ from raflora.worker.trainer_protocol import ModelOrder
 pytestmark = pytest.mark.torch
 WITHOUT_TORCH = """
 import sys
-sys.modules.update(torch=None, transformers=None, huggingface_hub=None)
+sys.modules.update(torch=None, transformers=None)
 from raflora.cli.main import main
 sys.exit(main(sys.argv[1:]))
 """

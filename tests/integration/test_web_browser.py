@@ -227,6 +227,7 @@ def test_the_participation_page_prints_without_screen_only_elements(browser: Bro
     canned = federation(sites=6, rounds=14)
     canned.clients[0].membership = "left"
     canned.status.phase = pb.PHASE_FINISHED
+    canned.status.has_finished = True
     with serving(canned) as address, web(address) as page:
         page.has_read()
         browser.open(f"{page.url}#/record")

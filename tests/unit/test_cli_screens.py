@@ -36,7 +36,7 @@ def test_the_status_screen_shows_round_clients_energies_and_forecast() -> None:
     lines = lines_of(status_screen(training()))
     assert lines[0] == "digits · image-classification · raflora · global rank 4"
     assert lines[1] == "round 2/20 training 1 of 2 updates, quorum 2, deadline in 42 s"
-    assert lines[2] == "! bob is late"
+    assert lines[2:6] == ["How good is it?", "What protects it?", "What now?", "! bob is late"]
     assert "ada 2 training ████░░░░░░░░░░░░ 10/40 0.500 0.0 s" in lines
     assert "bob 4 done - 1 min 15 s late" in lines
     assert "Energy per rank partition after round 1" in lines
@@ -63,6 +63,7 @@ def test_a_connection_notice_is_shown_with_the_last_state() -> None:
 def test_a_finished_federation_does_not_count_connected_clients() -> None:
     status = training()
     status.phase = status_pb2.PHASE_FINISHED
+    status.has_finished = True
     assert any(line.startswith("2 clients adapter traffic:") for line in lines_of(status_screen(status)))
 
 
@@ -157,6 +158,7 @@ def test_a_round_is_one_line() -> None:
 def test_a_round_without_an_evaluation_has_no_accuracy() -> None:
     unmeasured = summary(3)
     del unmeasured.evaluations[:]
+    unmeasured.federated_metrics.clear()
     assert "round 3/9  loss -  " in str(round_line(unmeasured, num_rounds=9))
 
 

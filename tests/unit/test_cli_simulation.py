@@ -4,6 +4,7 @@ import io
 import math
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -21,12 +22,13 @@ from raflora.cli.studies.resolution import (
     rough_seconds,
 )
 from raflora.cli.studies.screen import SimulationScreen
+from raflora.cli.studies.simulate import _check_results_folder
 from raflora.cli.studies.tables import findings_screen, outcome_json, outcome_screen
 from raflora.common.errors import ConfigError
 from raflora.common.system.cores import usable_cores
 from raflora.simulation.engine.run import RunProgress
 from raflora.simulation.experiment import ExperimentConfig
-from raflora.simulation.results import Results, write_results
+from raflora.simulation.results import Results, write_parquet, write_results
 from raflora.simulation.runner import ExperimentOutcome
 from raflora.simulation.schedule import first_plans
 
@@ -375,3 +377,46 @@ def test_unmeasured_values_are_null_in_json(settings: str) -> None:
     (stage,) = outcome_json(experiment, outcome)["stages"]
     assert stage["arms"][0]["accuracy"] == {"mean": None, "sd": None, "n": 0}
     assert "flexlora, seed 2" in outcome_json(experiment, outcome)["missing"]
+
+
+def results_in(folder: Path) -> Path:
+    experiment = ExperimentConfig.model_validate(tomllib.loads(SETTINGS))
+    write_results(an_experiment(), folder)
+    (folder / "experiment.json").write_text(experiment.model_dump_json(indent=2))
+    return folder
+
+
+@pytest.mark.parametrize("name", ["experiment.json", "runs.csv", "accuracy.csv", "gains.csv"])
+def test_simulate_replaces_no_file_that_it_did_not_write(settings, tmp_path, capsys, name) -> None:
+    pytest.importorskip("torch")
+    (folder := tmp_path / "out").mkdir()
+    (folder / name).write_text("mine")
+    assert main(["simulate", settings, "--out", str(folder)]) == 2
+    assert f"{name}: exists, and this command did not write it" in capsys.readouterr().err
+    assert {file.name: file.read_text() for file in folder.iterdir()} == {name: "mine"}
+
+
+def test_simulate_may_replace_its_own_results(tmp_path: Path) -> None:
+    _check_results_folder(results_in(tmp_path))
+
+
+def test_a_parquet_table_replaces_only_another(tmp_path: Path) -> None:
+    pytest.importorskip("pyarrow")
+    for _ in range(2):
+        write_parquet(an_experiment(), tmp_path)
+    (tmp_path / "runs.parquet").write_text("mine")
+    with pytest.raises(ConfigError, match="did not write it"):
+        write_parquet(an_experiment(), tmp_path)
+    assert (tmp_path / "runs.parquet").read_text() == "mine"
+
+
+def test_a_plot_replaces_only_a_plot_of_raflora(tmp_path: Path, capsys) -> None:
+    figure = pytest.importorskip("matplotlib.figure")
+    command = ["compare", str(results_in(tmp_path / "results")), "--png", str(tmp_path / "plots")]
+    assert main(command) == main(command) == 0
+    picture = min((tmp_path / "plots").iterdir())
+    figure.Figure().savefig(picture)
+    content = picture.read_bytes()
+    assert main(command) == 2
+    assert f"{picture.name}: exists, and this command did not write it" in capsys.readouterr().err
+    assert picture.read_bytes() == content

@@ -49,6 +49,8 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     thread = threading.Thread(target=server.serve_forever, daemon=True)
     thread.start()
     monkeypatch.setenv("HF_HUB_OFFLINE", "0")
+    monkeypatch.setenv("HF_TOKEN", "hf_never_sent")
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
     monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{server.server_port}/")
     yield tmp_path / "ada/moods/resolve/main"
     server.shutdown()
@@ -60,6 +62,16 @@ class _Quiet(SimpleHTTPRequestHandler):
     def send_head(self):
         is_unavailable = Path(self.translate_path(self.path) + ".unavailable").exists()
         return self.send_error(503) if is_unavailable else super().send_head()
+
+    def end_headers(self):
+        """Add the headers by which the Hub names a revision, a file's content and a missing file."""
+        file = Path(self.translate_path(self.path))
+        assert "Authorization" not in self.headers
+        self.send_header("X-Repo-Commit", "1" * 40)
+        self.send_header("ETag", file.name)
+        if not (file.exists() or Path(f"{file}.unavailable").exists()):
+            self.send_header("X-Error-Code", "EntryNotFound")
+        super().end_headers()
 
     def log_message(self, format: str, *args: object) -> None:
         """Suppress request logging."""

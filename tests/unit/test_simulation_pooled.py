@@ -165,6 +165,10 @@ def test_the_summary_has_a_row_for_each_setting_and_role(tmp_path):
     ]
     assert len((tmp_path / "pooled.csv").read_text().splitlines()) == 1 + len(rows)
     assert len(list((tmp_path / "plots").glob("*.png"))) == 2
+    summarize_gaps(gaps_of(experiment, results), tmp_path, tmp_path / "plots", Console())
+    (tmp_path / "pooled.csv").write_text("mine")
+    with pytest.raises(ConfigError, match="did not write it"):
+        summarize_gaps(gaps_of(experiment, results), tmp_path, tmp_path / "plots", Console())
 
 
 def test_the_benchmark_checks_the_data_of_all_experiments_before_it_runs_the_first(tmp_path, monkeypatch, capsys):
