@@ -28,10 +28,10 @@ from transformers import AutoTokenizer
 
 from benchmarks import update_reader
 from raflora.common.lora.adapter import Adapter, Array, Factors, initial_adapter, slice_adapter
-from raflora.common.lora.basis_sketch import initial_factors, sketch_rank
 from raflora.common.lora.core_matrix import balanced, directions, directions_of, name_of_core
-from raflora.common.lora.moments import FLOOR, name_of_moments, weighting_of
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.moments_and_sketches.basis_sketch import initial_factors, sketch_rank
+from raflora.common.moments_and_sketches.moments import FLOOR, name_of_moments, weighting_of
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import Example

@@ -15,7 +15,6 @@ from raflora.common.changes.replica import ReplicaLayout, patch_bytes
 from raflora.common.changes.upload import ChangeLayout
 from raflora.common.errors import ConfigError, CorruptStore, InvalidRequest
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter, slice_adapter
-from raflora.common.lora.basis_sketch import sketch_layout
 from raflora.common.lora.codec import Layout, digest_of
 from raflora.common.lora.core_matrix import (
     balanced,
@@ -24,11 +23,12 @@ from raflora.common.lora.core_matrix import (
     update_spec,
 )
 from raflora.common.lora.head_statistics import OutputLayer, output_layer_for
-from raflora.common.lora.moments import with_moments
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.lora.statistics_file import StatisticsLayout
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
+from raflora.common.moments_and_sketches.basis_sketch import sketch_layout
+from raflora.common.moments_and_sketches.moments import with_moments
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size
 from raflora.common.recipe.defaults import defaults_of
 from raflora.common.recipe.rules import rate_below_head, rate_in_long_run

@@ -86,14 +86,31 @@ CALLED_ONLY_IN: Mapping[tuple[str, ...], tuple[str, ...]] = {
     ("*.heartbeat",): ("worker/agent/lease.py",),
 }
 
-# Input moments and basis sketches reveal tokens, and no default uses them. Each of their parts has one importer.
-ONE_IMPORTER: Mapping[str, str] = {
-    "worker/trainer/moments_and_sketches/": "worker/trainer/handlers/moments_and_sketches.py",
-    "worker/agent/tasks/basis_sketch.py": _RUNNER,
-    "coordinator/moments_and_sketches/data_bases.py": "coordinator/global_adapter/publishing.py",
-    "coordinator/moments_and_sketches/missing_moments.py": "coordinator/global_adapter/merging.py",
-    "coordinator/moments_and_sketches/overlap.py": "coordinator/servicers/admin.py",
-    "coordinator/moments_and_sketches/sketch_uploads.py": "coordinator/incoming/intake.py",
+# Input moments and basis sketches reveal tokens, and no default uses them. Only these files import each of their parts.
+IMPORTERS: Mapping[str, tuple[str, ...]] = {
+    "common/moments_and_sketches/": (
+        "*/moments_and_sketches*",
+        "cli/planning/cost.py",
+        "common/secure_aggregation/training_roster.py",
+        "coordinator/aggregation/round.py",
+        "coordinator/aggregation/secure_aggregation.py",
+        "coordinator/aggregation/site_updates.py",
+        "coordinator/manifest.py",
+        "coordinator/secure_aggregation/roster.py",
+        "worker/agent/context.py",
+        "worker/agent/secure_aggregation/participant.py",
+        "worker/agent/secure_aggregation/vector.py",
+    ),
+    "coordinator/moments_and_sketches/data_bases.py": ("coordinator/global_adapter/publishing.py",),
+    "coordinator/moments_and_sketches/moment_warnings.py": (
+        "coordinator/global_adapter/merging.py",
+        "coordinator/servicers/admin.py",
+        "coordinator/watching/warnings.py",
+    ),
+    "coordinator/moments_and_sketches/sketch_uploads.py": ("coordinator/incoming/updates.py",),
+    "worker/agent/tasks/moments_and_sketches/": (_RUNNER,),
+    "worker/trainer/handlers/moments_and_sketches.py": ("worker/trainer/process.py",),
+    "worker/trainer/moments_and_sketches/": ("worker/trainer/handlers/moments_and_sketches.py",),
 }
 _RUN_EVERY_PART = ("simulation/", "worker/trainer/self_test/")
 
@@ -360,15 +377,15 @@ def sending_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
 
 
 def importer_breaches(sources: Sequence[Source]) -> Iterator[Breach]:
-    """Yield the imports of a file or folder in ONE_IMPORTER by any other file than its importer."""
+    """Yield the imports of a file or folder in IMPORTERS by any other file than those listed."""
     by_module = {source.module: source for source in sources}
     for source in sources:
         for found in imports_of(source):
             target = target_of(found, by_module)
-            for part, importer in ONE_IMPORTER.items():
-                is_allowed = source.path.startswith((part, importer, *_RUN_EVERY_PART))
+            for part, importers in IMPORTERS.items():
+                is_allowed = source.path.startswith((part, *_RUN_EVERY_PART)) or _matches(source.path, importers)
                 if target and by_module[target].path.startswith(part) and not is_allowed:
-                    yield Breach(source.path, found.line, f"only {importer} imports {part}")
+                    yield Breach(source.path, found.line, f"{part} is imported only by {', '.join(importers)}")
 
 
 def assignment_breaches(sources: Iterable[Source]) -> Iterator[Breach]:

@@ -17,11 +17,11 @@ from statistics_trainer import LAYER, NUM_EXAMPLES, SPEC, _evaluated, prediction
 from tiny_trainer import BASE_MODEL_DIGEST
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors
-from raflora.common.lora.basis_sketch import bounded
 from raflora.common.lora.codec import Layout, WireDtype, decode, encode
 from raflora.common.lora.core_matrix import with_zero_cores
-from raflora.common.lora.moments import factor_of, name_of_moments
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
+from raflora.common.moments_and_sketches.basis_sketch import bounded
+from raflora.common.moments_and_sketches.moments import factor_of, name_of_moments
 from raflora.common.privacy.head_sums import HeadSum, Whitening, target_rows
 from raflora.common.privacy.queries import SLOPE_WEIGHT, Query, gradient_size
 from raflora.common.recipe.cursor import round_blocks

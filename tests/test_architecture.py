@@ -69,9 +69,9 @@ def test_only_the_task_runner_and_the_notices_send() -> None:
     _hold(rules.sending_breaches(PRODUCT))
 
 
-def test_moments_and_sketches_have_one_importer() -> None:
+def test_moments_and_sketches_have_only_the_listed_importers() -> None:
     _hold(rules.importer_breaches(PRODUCT))
-    assert all(any(source.path.startswith(part) for source in PRODUCT) for part in rules.ONE_IMPORTER)
+    assert all(any(source.path.startswith(part) for source in PRODUCT) for part in rules.IMPORTERS)
 
 
 def test_only_the_migrations_name_a_release() -> None:

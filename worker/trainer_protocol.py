@@ -146,7 +146,9 @@ class Train:
     # a process group or with a custom training script. With `checkpoint_dir`, only the checkpoints are kept.
     keeps_steps: bool = False
     drift_path: str = ""  # the file with this round's drift (common/lora/drift.py); empty: none
-    sends_moments: bool = False  # the update also contains the cores' input moments (common/lora/moments.py)
+    sends_moments: bool = (
+        False  # the update also contains the cores' input moments (common/moments_and_sketches/moments.py)
+    )
     time_limit: TimeLimit | None = None  # None: take all steps
     cursor: Cursor | None = None  # None: the plan alone selects the examples
     checkpoint_dir: str = ""  # for this task's checkpoints; empty: it takes none
@@ -197,7 +199,7 @@ class Collect:
 
 @dataclass(frozen=True)
 class Sketch:
-    """Request: write the basis sketch (common/lora/basis_sketch.py). The answer is Collected."""
+    """Request: write the basis sketch (common/moments_and_sketches/basis_sketch.py). The answer is Collected."""
 
     given: Evaluate  # location of the untrained slice
     sketch_path: str
@@ -426,14 +428,12 @@ class Failed:
     fatal: bool = False
 
 
+CollectRequest: TypeAlias = Collect | Sketch | Compare | AskIdentifiers  # their answer is Collected
 Request: TypeAlias = (
     Load
     | Train
     | Evaluate
-    | Collect
-    | Sketch
-    | Compare
-    | AskIdentifiers
+    | CollectRequest
     | ScoreAnswers
     | CheckFacts
     | CheckRetention

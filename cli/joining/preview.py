@@ -11,7 +11,7 @@ from raflora.cli.diagnosis.machine import check_model
 from raflora.cli.joining.lines import Line, printable
 from raflora.cli.joining.max_length import choose_max_length, truncates_texts
 from raflora.cli.joining.shared_noise import shared_noise_lines
-from raflora.cli.planning.sketch_costs import sketch_refusal
+from raflora.cli.planning.moments_and_sketches import sketch_refusal
 from raflora.cli.reports.data_text import count_and_share, length_names
 from raflora.cli.support.formatting import plain
 from raflora.common.errors import ConfigError

@@ -19,13 +19,13 @@ from raflora.cli.planning.round_time import Cores, coding_seconds, merge_seconds
 from raflora.common.changes.replica import ReplicaLayout, patch_bytes
 from raflora.common.changes.upload import ChangeLayout
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, count_parameters
-from raflora.common.lora.basis_sketch import sketch_host_bytes, sketch_layout
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.core_matrix import core_spec, slice_spec
 from raflora.common.lora.head_statistics import output_layer_for
-from raflora.common.lora.moments import with_moments
 from raflora.common.lora.statistics_file import MAX_WIDTH, StatisticsLayout
 from raflora.common.modes import Protection, TrainedParts
+from raflora.common.moments_and_sketches.basis_sketch import sketch_host_bytes, sketch_layout
+from raflora.common.moments_and_sketches.moments import with_moments
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size, head_size
 from raflora.common.recipe import partial_training
 from raflora.common.recipe.epoch_parts import parts_of

@@ -11,7 +11,7 @@ from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedCo
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.planning.sketch_costs import sketch_advice
+from raflora.cli.planning.moments_and_sketches import sketch_advice
 from raflora.cli.support.formatting import NOTHING, counted, percent, plain
 from raflora.cli.support.output import LiveScreen, open_table, stderr_console
 from raflora.common.tasks import Input, task_spec

@@ -2,7 +2,7 @@
 
 Each part of an epoch (epoch_parts.py) is divided into fixed, disjoint blocks of at least four batches. A round trains
 on whole blocks, and a partial update ends between two. The records of any two rounds therefore differ by whole blocks,
-and the difference of their input moments never describes only a few records.
+and the difference of two rounds' sums over records never describes only a few records.
 """
 
 from dataclasses import dataclass

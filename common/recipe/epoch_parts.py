@@ -1,6 +1,6 @@
 """Rounds that each train on a part of a site's examples, so that the updates are merged several times per epoch.
 
-The parts are fixed and disjoint. If two overlapped, the difference of their input moments could show single records.
+The parts are fixed and disjoint. If two overlapped, the difference of their sums could show single records.
 """
 
 from dataclasses import replace

@@ -31,7 +31,7 @@ def stopping_points(limit: TimeLimit, planned: int, block_ends: Sequence[int] = 
     """Return the numbers of steps after which training may end early, each with the steps from it to the next end.
 
     A round of blocks (cursor.py) ends only between two. Any round leaves out at least MIN_BATCHES. Otherwise, the
-    difference from the input moments of a complete round on the same records would describe only a few of them. In a
+    difference from a complete round's sums over the same records would describe only a few of them. In a
     secure sum, a site takes a share of its steps, or a coordinator could shorten all updates but one until they no
     longer hide it.
     """

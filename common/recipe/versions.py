@@ -88,7 +88,7 @@ class Recipe:
     orthogonal_slope_power: float = 0.8  # the best step falls almost in proportion to the slope
     orthogonal_half_signal: float = 1.0  # takes the place of `half_step_signal`
 
-    # Input moments (common/lora/moments.py) and bases from the data
+    # Input moments (common/moments_and_sketches/moments.py) and bases from the data
     uses_moments: bool = False  # with a merge by moments, Muon whitens by them, and cores are not weighted by steps
     whitened_slope: float = 1.3  # takes the place of `max_slope`, over the root of the number of cores
     unrelated_cores: float = 72.0  # more cores do not raise that bound, since a deep model would then oscillate

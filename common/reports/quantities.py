@@ -85,7 +85,10 @@ HEAD_STATISTICS = Quantity(
 INPUT_MOMENTS = Quantity(
     name="input_moments",
     mark="; offers input moments",
-    words=lambda _: disclosure.INPUT_MOMENTS,
+    words=lambda _: (
+        "in each round, input moments: how the inputs of the adapted layers vary together over the round's records, "
+        "from which their topics or image styles can be inferred, and some of their words, even rare ones"
+    ),
     switch="Whether to send input moments with each update, if the federation merges core matrices by them. They "
     "reveal the topics of the site's inputs and some of their words, even rare ones.",
     follows=(HEAD_STATISTICS.setting,),
@@ -94,7 +97,11 @@ INPUT_MOMENTS = Quantity(
 BASIS_SKETCH = Quantity(
     name="basis_sketch",
     mark="; offers a basis sketch",
-    words=lambda _: disclosure.BASIS_SKETCH,
+    words=lambda _: (
+        "once, a basis sketch: the main directions of the adapted layers' inputs and gradients over up to 256 training "
+        "records, from which most words of their inputs and targets can be listed, including names and numbers that "
+        "occur only once; again after a retraining"
+    ),
     switch="Whether to send a basis sketch before round 1, if the federation starts its bases from the data. It "
     "reveals most words of up to 256 records, including names and numbers that occur only once.",
     follows=(HEAD_STATISTICS.setting, INPUT_MOMENTS.setting),

@@ -4,9 +4,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from math import sqrt
 
-from raflora.common.lora.basis_sketch import SKETCH_LIMIT, sketch_rank
-from raflora.common.lora.moments import LARGEST
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.moments_and_sketches.moments import LARGEST
 from raflora.common.recipe.adapter_steps import largest_change
 from raflora.common.recipe.step_size import core_divisor, muon_reach
 from raflora.common.recipe.update_weight import update_weight
@@ -63,12 +62,6 @@ def core_refinement(plan: TrainingPlan, steps: int) -> int:
     if steps <= _MAX_NARROW_STEPS:
         return 1
     return min(int(_core_limit(plan, steps) / _core_limit(plan, _SHORT_STEPS)), MAX_REFINEMENT)
-
-
-def sketch_roster(attempt: Attempt, members: Sequence[Member], global_rank: int, min_organisations: int) -> Roster:
-    """Return the roster of an exchange of basis sketches, which are summed like the changes of LoRA factors."""
-    sketching = (replace(member, rank=sketch_rank(member.rank, global_rank), scaling=1.0) for member in members)
-    return Roster(attempt, tuple(sketching), SKETCH_LIMIT, min_organisations)
 
 
 def summed_core_limit(roster: Roster) -> float:

@@ -9,15 +9,6 @@ HEAD_STATISTICS = (
     "once, head statistics: they reveal how many records {holder} of each class, each class's mean features, and "
     "how the features vary together"
 )
-INPUT_MOMENTS = (
-    "in each round, input moments: how the inputs of the adapted layers vary together over the round's records, "
-    "from which their topics or image styles can be inferred, and some of their words, even rare ones"
-)
-BASIS_SKETCH = (
-    "once, a basis sketch: the main directions of the adapted layers' inputs and gradients over up to 256 training "
-    "records, from which most words of their inputs and targets can be listed, including names and numbers that occur "
-    "only once; again after a retraining"
-)
 CLASS_COUNTS = (
     "with each evaluation, class counts: the confusion matrix of the test records, and histograms of each class's "
     "scores, in which a bin can hold a single record"
@@ -79,7 +70,6 @@ ROUNDS_OF_TWO = (
 )
 SHARED_RANK = "with secure aggregation, no site trains above the rank that {} organizations reach"
 SUMS_OF = "sums over at least {} organizations"  # stored consents and joins are searched for it, so it must not change
-SKETCHES_SHOW_WORDS = "The basis sketches showed the coordinator most words of up to 256 records per site."
 SHARED_NOISE = "the coordinator follows the protocol and fewer than a third of the sites in each sum collude with it"
 SUMMED = "the coordinator sees this only summed over at least {} organizations"
 

@@ -1,7 +1,7 @@
 """The three forms in which a merge reads one site's update: in memory, in a file, or as a compressed change."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -10,8 +10,6 @@ import numpy as np
 from raflora.common.changes.row_file import RowFile
 from raflora.common.lora.adapter import Array, Factors
 from raflora.common.lora.codec import Layout, name_of_lora_A, name_of_lora_B, read_tensor
-from raflora.common.lora.core_matrix import name_of_core
-from raflora.common.lora.moments import name_of_moments
 from raflora.common.lora.remainder import dequantize_rows, squared_lengths
 from raflora.coordinator.aggregation.clipping import clipped_factors, square_of, squares_by_factor
 from raflora.coordinator.aggregation.low_rank import Matrix
@@ -31,7 +29,7 @@ class UpdateContent(ABC):
 
     @abstractmethod
     def tensor(self, name: str) -> Array:
-        """Return a fully trained tensor, a core matrix or input moments."""
+        """Return a tensor other than the factors, such as a fully trained one or a core matrix."""
 
     def squares(self, module: str, started: Callable[[], Factors]) -> Matrix:
         """Return the site's part of `squares_by_factor`, [2, at least its rank]."""
@@ -41,8 +39,8 @@ class UpdateContent(ABC):
         """Return the squared change of a fully trained tensor or a core matrix."""
         return float(square_of(previous, [self.tensor(name)])[0])
 
-    def only(self, module: str) -> "UpdateContent":  # noqa: ARG002
-        """See RoundInputs."""
+    def only(self, module: str, tensors: Collection[str]) -> "UpdateContent":  # noqa: ARG002
+        """Return content with at least this module and those of these tensors that the update holds."""
         return self
 
 
@@ -62,9 +60,9 @@ class HeldUpdate(UpdateContent):
         """See UpdateContent."""
         return self.tensors[name]
 
-    def only(self, module: str) -> UpdateContent:
+    def only(self, module: str, tensors: Collection[str]) -> UpdateContent:
         """See UpdateContent."""
-        names = self.tensors.keys() & (name_of_core(module), name_of_moments(module))
+        names = self.tensors.keys() & tensors
         return HeldUpdate(self.scaling, {module: self.modules[module]}, {name: self.tensors[name] for name in names})
 
 

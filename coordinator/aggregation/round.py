@@ -22,7 +22,7 @@ from raflora.common.lora.core_matrix import (
     with_zero_cores,
     without_cores,
 )
-from raflora.common.lora.moments import with_moments
+from raflora.common.moments_and_sketches.moments import with_moments
 from raflora.common.system.memory import keep_memory_flat
 from raflora.coordinator.aggregation.clipping import (
     ChangeRule,

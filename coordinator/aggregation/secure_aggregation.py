@@ -25,7 +25,7 @@ from raflora.common.lora.codec import (
     name_of_lora_B,
 )
 from raflora.common.lora.core_matrix import name_of_core, slice_core_names, without_cores
-from raflora.common.lora.moments import LARGEST, core_from_means, name_of_moments, with_moments
+from raflora.common.moments_and_sketches.moments import LARGEST, core_from_means, name_of_moments, with_moments
 from raflora.common.recipe.families import layer_factor
 from raflora.common.secure_aggregation import crypto
 from raflora.common.secure_aggregation.messages import RevealedShares, open_segments

@@ -11,7 +11,7 @@ from raflora.common.errors import NotFinite
 from raflora.common.lora.adapter import Adapter, Array, Factors
 from raflora.common.lora.codec import module_in, tensor_in
 from raflora.common.lora.core_matrix import name_of_core, slice_and_core_spec, slice_core_names
-from raflora.common.lora.moments import merged_core, name_of_moments
+from raflora.common.moments_and_sketches.moments import merged_core, name_of_moments
 from raflora.common.system.blas import single_threaded_blas
 from raflora.coordinator.aggregation.checks import check_shapes
 from raflora.coordinator.aggregation.clipping import (
@@ -76,7 +76,8 @@ class SiteUpdates:
         """See RoundInputs."""
         if not isinstance(self.sites[0].content, HeldUpdate):
             return self
-        return replace(self, sites=[replace(site, content=site.content.only(module)) for site in self.sites])
+        tensors = name_of_core(module), name_of_moments(module)
+        return replace(self, sites=[replace(site, content=site.content.only(module, tensors)) for site in self.sites])
 
     def participation(self, levels: tuple[int, ...]) -> Participation:
         """See RoundInputs."""

@@ -1,7 +1,4 @@
-"""Immutable records of the closed-form head: whose statistics it contains, and which clients were asked for theirs.
-
-A federation with bases from the data keeps the same records of its sketches, without a `statistics_digest`.
-"""
+"""Immutable records of the closed-form head: whose statistics it contains, and which clients were asked for theirs."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

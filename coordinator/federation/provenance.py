@@ -1,4 +1,4 @@
-"""Whose data a round's adapter holds, through updates, head statistics or a sketch, and how they were protected."""
+"""Whose data a round's adapter holds, through updates or an exchange of statistics, and how they were protected."""
 
 from collections import Counter
 from collections.abc import Mapping

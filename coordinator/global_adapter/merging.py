@@ -60,7 +60,7 @@ from raflora.coordinator.global_adapter.module_jobs import (
 )
 from raflora.coordinator.global_adapter.server_momentum import stored_momentum
 from raflora.coordinator.manifest import Manifest, transfers_changes
-from raflora.coordinator.moments_and_sketches.missing_moments import with_missing_moments
+from raflora.coordinator.moments_and_sketches.moment_warnings import with_missing_moments
 from raflora.coordinator.round_phases import PhaseTimer
 from raflora.coordinator.secure_aggregation.merging import masked_merge
 from raflora.coordinator.stores.blobs import FileBlobs

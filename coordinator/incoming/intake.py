@@ -35,15 +35,12 @@ from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.incoming.inspectors import InspectionLimits, Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger
 from raflora.coordinator.incoming.updates import (
-    ChangeUploads,
     ExpectedUpdates,
-    MaskedUpdates,
-    StatisticsUploads,
-    UnmaskedUpdates,
+    expected_statistics,
+    expected_updates,
 )
 from raflora.coordinator.initialization import CoordinatorContext
-from raflora.coordinator.manifest import counts_facts, transfers_changes
-from raflora.coordinator.moments_and_sketches.sketch_uploads import SketchUploads
+from raflora.coordinator.manifest import counts_facts
 from raflora.coordinator.stores.object_store.delivery import Delivery
 from raflora.coordinator.stores.uploads import ChunkReceiver, Upload
 
@@ -89,16 +86,8 @@ class Intake:
         self._inspectors = inspectors or Inspectors(
             InspectionLimits(limits.inspection_seconds, limits.inspection_memory_bytes)
         )
-        is_masked = context.config.aggregation.masked
-        self._statistics: ExpectedUpdates = (
-            SketchUploads(context, self._inspectors)
-            if context.config.adapter.has_data_bases
-            else StatisticsUploads(context)
-        )
-        unmasked = ChangeUploads if transfers_changes(context.config) else UnmaskedUpdates
-        self._updates: ExpectedUpdates = (
-            MaskedUpdates(context) if is_masked else unmasked(context, self.ledger, self._inspectors)
-        )
+        self._statistics = expected_statistics(context, self._inspectors)
+        self._updates = expected_updates(context, self.ledger, self._inspectors)
         self._context = context
         self._engine = context.engine
         self._known_member = known_member

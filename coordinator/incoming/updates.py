@@ -19,6 +19,7 @@ from raflora.coordinator.incoming.inspectors import Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger, partition_bounds
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import transfers_changes
+from raflora.coordinator.moments_and_sketches.sketch_uploads import SketchUploads
 from raflora.coordinator.secure_aggregation.roster import roster_of
 
 
@@ -32,6 +33,18 @@ class ExpectedUpdates(Protocol):
     async def inspect(self, path: Path, request: SubmitUpdate, assignment: Assignment) -> int:
         """Validate the file and return its size. Raises AdapterMismatch or a subclass if it cannot be aggregated."""
         ...
+
+
+def expected_updates(context: CoordinatorContext, ledger: UploadLedger, inspectors: Inspectors) -> ExpectedUpdates:
+    """Return the checks for the uploads of a training round."""
+    if context.config.aggregation.masked:
+        return MaskedUpdates(context)
+    return (ChangeUploads if transfers_changes(context.config) else UnmaskedUpdates)(context, ledger, inspectors)
+
+
+def expected_statistics(context: CoordinatorContext, inspectors: Inspectors) -> ExpectedUpdates:
+    """Return the checks for the uploads of an exchange of statistics."""
+    return SketchUploads(context, inspectors) if context.config.adapter.has_data_bases else StatisticsUploads(context)
 
 
 class MaskedUpdates:

@@ -1,4 +1,4 @@
 """The coordinator's side of input moments and basis sketches, which a new federation uses only with recipe 4.
 
-Each module has one importer. The merge by moments is in common/lora/moments.py, beside their format.
+The merge by moments is in common/moments_and_sketches/moments.py, beside their format.
 """

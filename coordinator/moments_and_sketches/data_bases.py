@@ -1,12 +1,16 @@
-"""Execution of the `SumStatistics` command in a federation that starts its bases from the sites' sketches."""
+"""Execution of the `SumStatistics` command in a federation that starts its bases from the sites' sketches.
+
+Such a federation has no closed-form head, so its sketches use the exchange of head statistics, once before round 1
+(federation/transitions/exchanges.py). `Head` records who has sent one, and has no `statistics_digest`.
+"""
 
 from collections.abc import Callable, Sequence
 
 import numpy as np
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape
-from raflora.common.lora.basis_sketch import bounded, initial_factors
 from raflora.common.lora.codec import StoredAdapter, encoded_pieces, module_in, name_of_lora_A, name_of_lora_B
+from raflora.common.moments_and_sketches.basis_sketch import bounded, initial_factors
 from raflora.coordinator.aggregation.methods.raflora import raflora_weights
 from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.aggregation.secure_aggregation import MaskedSum, mean_change

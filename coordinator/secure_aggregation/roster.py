@@ -2,11 +2,12 @@
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
+from raflora.common.moments_and_sketches.basis_sketch import sketch_roster
 from raflora.common.secure_aggregation.messages import Offer, Shares, check_marks, read_offer, read_shares
 from raflora.common.secure_aggregation.report_roster import report_attempt, report_roster
 from raflora.common.secure_aggregation.roster import Attempt, Roster
 from raflora.common.secure_aggregation.signatures import member_of, signer_of
-from raflora.common.secure_aggregation.training_roster import sketch_roster, training_roster, with_narrow_words
+from raflora.common.secure_aggregation.training_roster import training_roster, with_narrow_words
 from raflora.common.secure_aggregation.wide_sum import statistics_attempt, statistics_roster
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound

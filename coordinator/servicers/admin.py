@@ -29,7 +29,7 @@ from raflora.coordinator.federation.requests import (
 )
 from raflora.coordinator.federation.step import Transition
 from raflora.coordinator.federation.transitions.changes import retrain
-from raflora.coordinator.moments_and_sketches.overlap import overlap_warning
+from raflora.coordinator.moments_and_sketches.moment_warnings import overlap_warning
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService
 from raflora.coordinator.servicers.training_view import change_message, training_settings
 from raflora.coordinator.watching.participation import record_with_passes

@@ -17,7 +17,6 @@ from raflora.common.tasks import task_spec
 from raflora.common.text.disclosure import (
     ROUNDS_OF_TWO,
     SHARED_NOISE,
-    SKETCHES_SHOW_WORDS,
     warn_of_listed_words,
     warn_of_repeating,
 )
@@ -207,7 +206,7 @@ def _protection(state: State, config: CoordinatorConfig, tests: dict[Audit, leak
         )
     details = [seen, *budget.details, *_leakage_sentences(state, config, tests, number)]
     if state.rules and state.rules.has_data_bases and state.statistics_in(0):
-        details.append(SKETCHES_SHOW_WORDS)
+        details.append("The basis sketches showed the coordinator most words of up to 256 records per site.")
     if state.rules and state.rules.is_warm:
         details.append("None of this covers the training data of the warm start.")
     if held := _num_withdrawn_in_adapter(state):

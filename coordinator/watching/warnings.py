@@ -18,6 +18,7 @@ from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.scores import reason_not_counted, rules_in_force
 from raflora.coordinator.federation.state import Client, Phase, RankPolicy, State
 from raflora.coordinator.global_adapter.merging import report_from_json, train_loss_of
+from raflora.coordinator.moments_and_sketches.moment_warnings import missing_moment_warnings
 from raflora.coordinator.watching.model_quality import NO_BETTER, baseline_warning
 from raflora.coordinator.watching.participation_words import round_warnings
 
@@ -114,7 +115,7 @@ def training_warnings(history: Sequence[RoundRecord], options: MethodOptions) ->
         *_lone_owner(history, options),
         *_clipped(history),
         *_no_cores(history[-1]),
-        *_no_moments(history[-1]),
+        *(HealthWarning(*each) for each in missing_moment_warnings(history[-1], _report(history[-1]))),
         *_coarse_sum(history),
     )
 
@@ -265,26 +266,6 @@ def _clipped(history: Sequence[RoundRecord]) -> Iterator[HealthWarning]:
     if len(newest) > _SHOWN:
         about = "updates of many sites were clipped"
         yield HealthWarning(about, f"{about} in the last {SPAN} rounds: {len(newest)} in all (`raflora rounds`)")
-
-
-def _no_moments(record: RoundRecord) -> Iterator[HealthWarning]:
-    report = _report(record)
-    reasons = "A site sends none with a privacy budget, a custom script or policy.may_send_input_moments = false"
-    if report.lacks_moments:
-        yield HealthWarning(
-            "no input moments",
-            f"round {record.number} took the plain mean of the core matrices, which learns more slowly: too few sites "
-            f"sent input moments. {reasons}. A secure sum with "
-            "such a site needs moments from at least four other organizations. Add rounds while the test loss falls; "
-            "see `raflora docs input-moments`",
-        )
-    elif report.updates_without_moments:
-        yield HealthWarning(
-            "some updates had no input moments",
-            f"{report.updates_without_moments} of the {len(record.contributions)} updates in round {record.number} had "
-            f"no input moments, so the records behind them are learned more slowly. {reasons}. "
-            "Add rounds while the test loss falls; see `raflora docs input-moments`",
-        )
 
 
 def _no_cores(record: RoundRecord) -> Iterator[HealthWarning]:

@@ -19,9 +19,9 @@ from raflora.common.changes.upload import ChangeLayout
 from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import Adapter, Factors, effective
 from raflora.common.lora.codec import check_numbers, decode, digest_of, encode
-from raflora.common.lora.moments import split_moments
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection
+from raflora.common.moments_and_sketches.moments import split_moments
 from raflora.common.recipe.cursor import Cursor, round_blocks
 from raflora.common.recipe.partial_training import partial_weight
 from raflora.common.recipe.update_weight import update_weight

@@ -10,6 +10,7 @@ import numpy as np
 from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.lora.head_statistics import Numbers
 from raflora.common.modes import TrainedParts
+from raflora.common.moments_and_sketches.basis_sketch import sketch_roster
 from raflora.common.privacy.noise import noise_part, total_variance, with_noise
 from raflora.common.privacy.queries import HEAD_QUERIES, Query
 from raflora.common.recipe.adapter_steps import unclipped_change
@@ -17,12 +18,7 @@ from raflora.common.recipe.step_size import muon_reach
 from raflora.common.recipe.update_weight import update_weight
 from raflora.common.secure_aggregation.quantization import Words, usual_change
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
-from raflora.common.secure_aggregation.training_roster import (
-    sketch_roster,
-    steps_in,
-    training_roster,
-    with_narrow_words,
-)
+from raflora.common.secure_aggregation.training_roster import steps_in, training_roster, with_narrow_words
 from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.aggregation.secure_aggregation import MaskedSum, dequantized
 from raflora.coordinator.federation.claims import PrivacyClaim

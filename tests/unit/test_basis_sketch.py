@@ -9,8 +9,8 @@ from tiny_models import LLAMA_ORDER, PLAN, remainder_above, same, tiny_llama, wo
 from transformers import GPT2Config, GPT2LMHeadModel, set_seed
 
 from raflora.common.lora.adapter import Adapter, Factors, ModuleShape, initial_adapter, slice_adapter
-from raflora.common.lora.basis_sketch import initial_factors
 from raflora.common.lora.core_matrix import directions, directions_of, prepare_for_core_training
+from raflora.common.moments_and_sketches.basis_sketch import initial_factors
 from raflora.coordinator.moments_and_sketches.data_bases import mean_sketch
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import load_data

@@ -113,4 +113,4 @@ def test_a_secure_sum_hides_the_head_of_the_only_worker_that_trains_it(tmp_path:
 @pytest.mark.parametrize(("masked", "joined_for"), [(None, 3), (MASKED, 0)])
 def test_the_refusal_of_a_basis_sketch_names_it(masked, joined_for) -> None:
     with pytest.raises(PolicyRefused, match="basis sketches"):
-        check_masked_task(replace(STATISTICS, masked=masked), joined_for, 40, is_sketch=True)
+        check_masked_task(replace(STATISTICS, masked=masked), joined_for, 40, exchanged="basis sketches")

@@ -9,8 +9,15 @@ from masked_sums import ATTEMPT, roster_of, sites_of, summed
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, initial_adapter, slice_adapter
 from raflora.common.lora.codec import Layout
 from raflora.common.lora.core_matrix import slice_and_core_spec
-from raflora.common.lora.moments import FLOOR, core_from_means, factor_of, merged_core, triangle_of, with_moments
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.moments_and_sketches.moments import (
+    FLOOR,
+    core_from_means,
+    factor_of,
+    merged_core,
+    triangle_of,
+    with_moments,
+)
 from raflora.common.recipe.step_size import longest_step
 from raflora.common.secure_aggregation.training_roster import training_roster
 from raflora.coordinator.aggregation.secure_aggregation import mean_change

@@ -10,7 +10,7 @@ from tiny_models import PLAN, same
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from raflora.cli.joining.preview import data_lines
-from raflora.cli.planning.sketch_costs import sketch_advice
+from raflora.cli.planning.moments_and_sketches import sketch_advice
 from raflora.common.lora.adapter import initial_adapter
 from raflora.coordinator.servicers.handshake import handshake_response
 from raflora.worker.agent.transport.wire_messages import handshake_result_of

@@ -14,7 +14,7 @@ from vision_models import save_vision_model
 
 from raflora.common.lora.adapter import Adapter, initial_adapter
 from raflora.common.lora.core_matrix import name_of_core, prepare_for_core_training
-from raflora.common.lora.moments import has_data, name_of_moments
+from raflora.common.moments_and_sketches.moments import has_data, name_of_moments
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import LocalData
 from raflora.worker.trainer.activation_cache import keep_frozen

@@ -9,12 +9,13 @@ from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.core_matrix import slice_spec, update_spec
 from raflora.common.lora.head_statistics import OutputLayer
-from raflora.common.lora.moments import with_moments
 from raflora.common.lora.target_range import TargetRange
 from raflora.common.modes import Protection, TrainedParts
+from raflora.common.moments_and_sketches.moments import with_moments
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.telemetry.trackers import Trackers
+from raflora.worker.agent.messages import Task, TaskKind
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.agent.telemetry.metrics import WorkerMetrics
 from raflora.worker.agent.telemetry.tracking import CurveLogger
@@ -73,6 +74,10 @@ class JoinTerms:
     def trained_parts(self) -> TrainedParts:
         """What this site trains."""
         return TrainedParts.of(trains_core=self.trains_core, has_extra_core=self.extra_core_rank > 0)
+
+    def is_sketch(self, task: Task) -> bool:
+        """Return whether a task asks for a basis sketch. A federation has these or head statistics, never both."""
+        return task.kind is TaskKind.STATISTICS and self.sends_sketch
 
     def layout(self, rank: int) -> Layout:
         """Return the file layout of a slice of this rank."""

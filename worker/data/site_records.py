@@ -21,8 +21,6 @@ from raflora.worker.site_state.recitation import missing_records
 from raflora.worker.site_state.split_rule import FILE, SplitRule, Use, read_rule, write_rule
 from raflora.worker.trainer_protocol import ModelOrder
 
-_RESULTS = ("update", egress.STATISTICS, egress.SKETCH)  # the kinds of egress entries that come from training records
-
 log = structlog.get_logger()
 
 
@@ -105,7 +103,7 @@ def open_records(config: WorkerConfig, order: ModelOrder, data: LocalData, *, ma
 def _note_earlier_uses(records: SiteRecords, state_dir: Path) -> None:
     """Note what a site used before it kept digests, so that a later change of its data moves nobody."""
     entries = egress.read_entries(state_dir)[0]
-    if any(entry["kind"] in _RESULTS for entry in entries):
+    if any(entry["kind"] in egress.FROM_TRAINING_RECORDS for entry in entries):
         records.note(Use.TRAINED, 0)
     if any(entry["kind"] == "evaluation" and egress.is_private(entry) for entry in entries):
         records.note(Use.TESTED, 0)
@@ -114,7 +112,7 @@ def _note_earlier_uses(records: SiteRecords, state_dir: Path) -> None:
 def _compared(rule: SplitRule, config: WorkerConfig, data: LocalData) -> SplitRule:
     """Return a legacy rule that says whether the splits are still those of the first training."""
     entries = egress.read_entries(config.state_dir)[0]
-    results = [place for place, entry in enumerate(entries) if entry["kind"] in _RESULTS]
+    results = [place for place, entry in enumerate(entries) if entry["kind"] in egress.FROM_TRAINING_RECORDS]
     digest = data.split.digest
     if not results:
         is_same = True
@@ -135,7 +133,7 @@ def _sent_digests(entries: Sequence[Mapping[str, Any]]) -> set[str]:
     for entry in entries:
         if entry["kind"] == "join":
             joined = entry.get("report", {}).get("test_digest", "")
-        elif entry["kind"] in _RESULTS:
+        elif entry["kind"] in egress.FROM_TRAINING_RECORDS:
             found.add(joined)
     return (found | {joined}) - {""}
 

@@ -25,6 +25,7 @@ MASKED = "masked: of use in a sum with others alone"  # marks an update sent wit
 MASKED_PRIVATE = f"{MASKED}; {PRIVATE}"
 STATISTICS = "statistics"  # the kind of an entry for head statistics
 SKETCH = "sketch"  # the kind of an entry for a basis sketch
+FROM_TRAINING_RECORDS = ("update", STATISTICS, SKETCH)  # the kinds of entries whose values come from them
 OPT_OUT = "opt-out"  # the kind of an entry that counts the persons who are left out; it sends nothing
 CLAIMS_BUDGET = "; claims a privacy budget"  # these two mark a join, so they must not change
 NOISED = "; noised counts"

@@ -4,8 +4,6 @@ An exchange is an open round of kind STATISTICS between two training rounds. Its
 counts the exchanges. Whatever happens in it, it ends at a deadline at the latest and never pauses the federation.
 After a rollback, an exchange without clients computes the head of the existing sum for the restored adapter.
 
-A federation with bases from the data has no such head. It exchanges basis sketches instead, once before round 1.
-
 A private head is different: it takes one exchange for each of its sums, all before round 1. It cannot be trained
 instead, so a failed exchange is repeated, and the federation pauses like after a round's failed attempts.
 """

@@ -246,15 +246,20 @@ def check_summed(task: Task, min_organisations: int, what: str) -> None:
 
 
 def check_masked_task(
-    task: Task, min_organisations: int, num_examples: int, *, is_sketch: bool = False, has_cursor: bool = False
+    task: Task,
+    min_organisations: int,
+    num_examples: int,
+    *,
+    exchanged: str = "head statistics",
+    has_cursor: bool = False,
 ) -> None:
     """Raise PolicyRefused if the task would reveal more than a secure sum over `min_organisations` organizations.
 
-    With a cursor, a site trains at least a whole block, however short the round is.
+    `exchanged` names the values of a statistics task. With a cursor, a site trains at least a whole block,
+    however short the round is.
     """
     found = 0 if task.masked is None else task.masked.min_organisations
     is_statistics = task.kind is TaskKind.STATISTICS
-    exchanged = "basis sketches" if is_sketch else "head statistics"
     if is_statistics and task.masked is not None and not min_organisations:
         # A secure sum includes the smallest classes, and this one could consist of this site alone.
         raise PolicyRefused(f"site policy: masked {exchanged} are requested, but this worker joined without masks")

@@ -14,6 +14,7 @@ from pathlib import Path
 import structlog
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.moments_and_sketches.basis_sketch import sketch_roster
 from raflora.common.secure_aggregation.crypto import public_of
 from raflora.common.secure_aggregation.messages import (
     BALANCES_SITES,
@@ -32,12 +33,7 @@ from raflora.common.secure_aggregation.quantization import MAX_MEMBERS, Numbers,
 from raflora.common.secure_aggregation.report_roster import report_attempt, report_roster
 from raflora.common.secure_aggregation.roster import Attempt, Roster
 from raflora.common.secure_aggregation.signatures import has_confirmed, member_of, sign_arrivals, sign_offer, signer_of
-from raflora.common.secure_aggregation.training_roster import (
-    sketch_roster,
-    steps_in,
-    training_roster,
-    with_narrow_words,
-)
+from raflora.common.secure_aggregation.training_roster import steps_in, training_roster, with_narrow_words
 from raflora.common.secure_aggregation.wide_sum import statistics_attempt, statistics_roster
 from raflora.common.system.digests import digest_of_file
 from raflora.common.transport.channel import Pem

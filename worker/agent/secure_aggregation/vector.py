@@ -21,7 +21,7 @@ from raflora.common.lora.codec import (
     tensor_in,
 )
 from raflora.common.lora.core_matrix import name_of_core, slice_core_names
-from raflora.common.lora.moments import (
+from raflora.common.moments_and_sketches.moments import (
     LARGEST,
     MOMENTS,
     name_of_moments,

@@ -30,12 +30,10 @@ from raflora.worker.agent.supervision.process import (
 from raflora.worker.config import LaunchConfig, ScriptConfig
 from raflora.worker.trainer_protocol import (
     Answer,
-    AskIdentifiers,
     CheckFacts,
     CheckRetention,
-    Collect,
     Collected,
-    Compare,
+    CollectRequest,
     DryRun,
     DryRunDone,
     End,
@@ -49,7 +47,6 @@ from raflora.worker.trainer_protocol import (
     ProgressMade,
     Request,
     ScoreAnswers,
-    Sketch,
     Stop,
     Train,
     Trained,
@@ -133,7 +130,7 @@ class TrainerProcess:
         """Evaluate one slice."""
         return await self._work(request, Evaluated, on_progress)
 
-    async def collect(self, request: Collect | Sketch | Compare | AskIdentifiers, on_progress: OnProgress) -> Collected:
+    async def collect(self, request: CollectRequest, on_progress: OnProgress) -> Collected:
         """Compute statistics of the records or answers to them, which the trainer writes to a file."""
         return await self._work(request, Collected, on_progress)
 

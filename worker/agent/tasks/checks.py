@@ -26,7 +26,7 @@ async def check_policy(site: TaskContext, protection: Protection) -> None:
     terms = site.terms
     await _check_egress_limits(site)
     validation.check_task(task)
-    if site.is_sketch:  # the trainer takes its batch size from the plan
+    if terms.is_sketch(task):  # the trainer takes its batch size from the plan
         validation.check_plan(task.plan, "basis sketch:")
     _check_offered(site)
     policy.check_task(
@@ -48,7 +48,7 @@ async def check_policy(site: TaskContext, protection: Protection) -> None:
             task,
             terms.min_organisations,
             site.num_reported_examples,
-            is_sketch=site.is_sketch,
+            exchanged="basis sketches" if terms.is_sketch(task) else "head statistics",
             has_cursor=site.has_cursor,
         )
 

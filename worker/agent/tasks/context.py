@@ -85,11 +85,6 @@ class TaskContext:
         return task.continues_round is not None and not task.plan.local_steps and has_builtin_steps(self.worker.config)
 
     @property
-    def is_sketch(self) -> bool:
-        """Whether the task is an exchange of basis sketches. A federation has these or head statistics, never both."""
-        return self.task.kind is TaskKind.STATISTICS and self.terms.sends_sketch
-
-    @property
     def state_dir(self) -> Path:
         """The site's state folder, as an absolute path for the trainer."""
         return self.worker.config.state_dir.absolute()

@@ -47,7 +47,6 @@ class Summand:
     num_examples: int
     trained_cores: bool = True  # this field and the next are as in Member
     has_loss: bool = True
-    has_moments: bool | None = None  # None: the federation asks for no input moments
 
 
 class ReportKind(ABC):

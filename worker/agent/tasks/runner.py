@@ -20,7 +20,6 @@ from raflora.worker.agent.messages import Evaluation, Outcome, Task, TaskKind
 from raflora.worker.agent.privacy import ledger
 from raflora.worker.agent.supervision.process import UploadTimedOut
 from raflora.worker.agent.tasks.answer_scores import AnswerScoring
-from raflora.worker.agent.tasks.basis_sketch import BasisSketch
 from raflora.worker.agent.tasks.checks import check_policy, check_transfers
 from raflora.worker.agent.tasks.clipped_sum import ClippedSum
 from raflora.worker.agent.tasks.context import TaskContext
@@ -28,6 +27,8 @@ from raflora.worker.agent.tasks.evaluation import SliceEvaluation
 from raflora.worker.agent.tasks.head_statistics import HeadStatistics
 from raflora.worker.agent.tasks.kinds import ReportKind, UploadKind
 from raflora.worker.agent.tasks.leakage import LeakageTest
+from raflora.worker.agent.tasks.moments_and_sketches.basis_sketch import BasisSketch
+from raflora.worker.agent.tasks.moments_and_sketches.training import TrainingWithMoments
 from raflora.worker.agent.tasks.senders import (
     NoisedSender,
     PlainSender,
@@ -87,9 +88,10 @@ class TaskRunner:
         task = self._site.task
         match task.kind:
             case TaskKind.TRAIN:
-                return Training(self._site, self._pay_for_training)
+                kind = TrainingWithMoments if self._site.terms.sends_moments else Training
+                return kind(self._site, self._pay_for_training)
             case TaskKind.STATISTICS:
-                return BasisSketch(self._site) if self._site.is_sketch else HeadStatistics(self._site)
+                return BasisSketch(self._site) if self._site.terms.sends_sketch else HeadStatistics(self._site)
             case TaskKind.EVALUATE:
                 return _REQUESTED_KINDS.get(task.evaluation.method, SliceEvaluation)(self._site)
 

@@ -135,7 +135,7 @@ class SecureSender:
             summand.num_examples,
             trained_cores=summand.trained_cores,
             has_loss=summand.has_loss,
-            has_moments=summand.has_moments,
+            has_moments=self.site.terms.sends_moments if self.site.task.kind is TaskKind.TRAIN else None,
         )
         return _answer_release(self.site, keys)
 
@@ -323,7 +323,7 @@ def _participant(site: TaskContext, kind: type[_Participant]) -> _Participant:
         task=site.task,
         asked=_masked_task(site),
         has_cores=has_cores,
-        sketches_rank=site.terms.global_rank if site.is_sketch else 0,
+        sketches_rank=site.terms.global_rank if site.terms.is_sketch(site.task) else 0,
         freezes_token_layers=site.terms.freezes_token_layers,
         token_layers=site.terms.token_layers,
     )

@@ -12,8 +12,7 @@ import structlog
 from raflora.common.changes.references import ChangeTransfer
 from raflora.common.changes.upload import ChangeLayout
 from raflora.common.errors import AdapterMismatch
-from raflora.common.lora.codec import StoredAdapter, check_file, check_layout, read_tensor
-from raflora.common.lora.moments import has_data, name_of_moments
+from raflora.common.lora.codec import StoredAdapter, check_file, check_layout
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import TrainedParts
 from raflora.common.recipe.adapter_steps import unclipped_change
@@ -23,7 +22,6 @@ from raflora.common.recipe.partial_training import TimeLimit, partial_weight, tr
 from raflora.common.recipe.round_plan import min_batches_for
 from raflora.common.recipe.step_size import muon_reach
 from raflora.common.recipe.update_weight import update_weight
-from raflora.common.reports.quantities import INPUT_MOMENTS
 from raflora.common.secure_aggregation.quantization import usual_change
 from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.common.secure_aggregation.vectors import wide_core_bytes
@@ -61,6 +59,8 @@ log = structlog.get_logger()
 
 class Training(UploadKind):
     """A round's training. With DP-SGD the trainer adds the noise, so `pay` is called just before it starts."""
+
+    _WORK_MARK = ""  # tells the cached results and checkpoints of a subclass apart
 
     def __init__(self, site: TaskContext, pay: PayForTraining) -> None:
         self._site = site
@@ -103,7 +103,7 @@ class Training(UploadKind):
             trained_cores = await asyncio.to_thread(has_trained_cores, self._path, site.update_layout)
         has_loss = "train_loss" in reported_metrics(site.policy, done.trained.metrics)
         num_examples = reported_examples(site.policy, done.trained.num_examples)
-        return Summand(done.update.digest, num_examples, trained_cores, has_loss, site.terms.sends_moments)
+        return Summand(done.update.digest, num_examples, trained_cores, has_loss)
 
     async def load_summand(self, identity: str) -> tuple[KeptTraining, Description]:
         """See UploadKind."""
@@ -114,7 +114,7 @@ class Training(UploadKind):
             raise TaskFailed("update_lost", "the update for secure aggregation is gone, or from before an upgrade")
         try:
             await asyncio.to_thread(check_layout, self._path, site.update_layout, "own update")
-        except AdapterMismatch:  # the worker was restarted with another policy on input moments
+        except AdapterMismatch:  # the worker was restarted with a policy under which an update holds other tensors
             raise TaskFailed("update_lost", "the update for secure aggregation was trained under other terms") from None
         await self._keep_position(done)
         steps = steps_in(plan, update_weight(plan, done.trained.num_examples).examples)
@@ -146,9 +146,9 @@ class Training(UploadKind):
         site = self._site
         trained = done.trained
         partial_steps = (trained.steps, trained.planned_steps) if trained.planned_steps else (0, 0)
-        report = {INPUT_MOMENTS.name: done.num_moments} if done.num_moments else {}
+        report = {}
         if trained.planned_steps:  # its `num_examples` is a weight, and not the size of what it was trained on
-            report |= {
+            report = {
                 "steps": trained.steps,
                 "planned_steps": trained.planned_steps,
                 "batch_size": site.task.plan.batch_size,
@@ -169,7 +169,7 @@ class Training(UploadKind):
         site = self._site
         task = site.task
         cursor = await asyncio.to_thread(self._cursor)
-        stamp = site.terms.data_stamp + INPUT_MOMENTS.mark * bool(site.terms.sends_moments)
+        stamp = site.terms.data_stamp + self._WORK_MARK
         work = work_digest(replace(task, plan=self._allowed_plan), f"{stamp}{cursor or ''}")
         if site.terms.data_stamp:
             cached = await asyncio.to_thread(self._load_result, work)
@@ -187,7 +187,6 @@ class Training(UploadKind):
             round=task.round,
             trains_core=given.trains_core,
             extra_core_rank=site.terms.extra_core_rank,
-            sends_moments=bool(site.terms.sends_moments),
             cursor=cursor,
         )
         async with site.checkpoints(work) as folder:
@@ -204,12 +203,12 @@ class Training(UploadKind):
         return Cursor(start_position(site.state_dir, task), min_batches)
 
     def _load_result(self, work: str | None) -> TrainingResult | None:
-        """Return the cached result, unless it holds the moments of token layers, which its cores reveal too."""
+        """Return the cached result, unless the record of secure sums could not recognize it."""
         done = load_result(self._site.state_dir, work, self._path)
         is_summed = self._site.task.masked is not None
         if done and is_summed and not record.can_recognize(self._site.state_dir, done.update.digest):
             return None
-        return None if done and done.num_moments is None and self._site.terms.sends_moments else done
+        return done
 
     @property
     def _allowed_plan(self) -> TrainingPlan:
@@ -285,11 +284,5 @@ class Training(UploadKind):
         await asyncio.to_thread(check_file, self._path, site.update_layout, "own update")
         if corrects_drift:
             await asyncio.to_thread(drift.keep, request)
-        num_moments = await asyncio.to_thread(self._count_moments)
         identify = blob_of if needs_digest else local_blob_of
-        return TrainingResult(trained, await asyncio.to_thread(identify, self._path), mark, num_moments)
-
-    def _count_moments(self) -> int:
-        site = self._site
-        names = [name_of_moments(module.name) for module in site.terms.spec.modules if site.terms.sends_moments]
-        return sum(has_data(read_tensor(self._path, site.update_layout, name)) for name in names)
+        return TrainingResult(trained, await asyncio.to_thread(identify, self._path), mark)

@@ -1,7 +1,7 @@
 """Token layers: the adapted layers whose input depends on the token alone, or on the token and its position.
 
 A sum over such inputs is linear in the token counts, so anyone who has the base model can solve it for the tokens.
-A site therefore collects neither a basis sketch nor input moments there, and in a new federation does not train them.
+A site therefore collects no statistics of their inputs, and in a new federation does not train them.
 
 The base model itself shows which layers these are. It reads two fixed texts that share only their last token, and a
 token layer gets the same input for that token both times. No record and no global random number is involved.

@@ -1,4 +1,4 @@
-"""Collection of a site's basis sketch (common/lora/basis_sketch.py), in training steps that change nothing."""
+"""Collection of a site's basis sketch, in training steps that change nothing."""
 
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -11,9 +11,9 @@ import torch
 from torch import nn
 
 from raflora.common.lora.adapter import Adapter, Factors, ModuleShape
-from raflora.common.lora.basis_sketch import bounded
 from raflora.common.lora.core_matrix import directions
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.moments_and_sketches.basis_sketch import bounded
 from raflora.common.recipe.partial_training import TimeLimit
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.worker.data.loading import Example

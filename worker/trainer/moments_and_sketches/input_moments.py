@@ -1,4 +1,4 @@
-"""The training of a slice whose update also holds input moments (common/lora/moments.py)."""
+"""The training of a slice whose update also holds input moments (common/moments_and_sketches/moments.py)."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from raflora.common.lora.adapter import Adapter, Array
-from raflora.common.lora.moments import factor_of, name_of_moments
+from raflora.common.moments_and_sketches.moments import factor_of, name_of_moments
 from raflora.common.system.blas import single_threaded_blas
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.model.adapter import AdaptedModel

@@ -6,7 +6,11 @@ products with some fixed directions, as in a randomized range finder (Halko et a
 
 A sketch has the form of LoRA factors: lora_A holds the products for the inputs, and lora_B those for the gradients.
 Its rank grows with the site's, and each rank index is averaged over the sites that send it, as in raFLoRA.
+It is zero for token layers, whose tokens it would list.
 """
+
+from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,6 +18,7 @@ from numpy.typing import NDArray
 from raflora.common.lora.adapter import AdapterSpec, Array, Factors, ModuleShape
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.core_matrix import MIN_STRENGTH, directions
+from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 
 SKETCH_LIMIT = 1.0  # the largest magnitude in each direction of a sketch
 _RANK_FACTOR = 8  # a sketch costs a site as much as the slices of this many rounds,
@@ -57,6 +62,12 @@ def initial_factors(module: ModuleShape, mean: Factors) -> Factors:
     lora_A = _completed_basis(mean.lora_A.T, fixed.lora_A.T).T
     lora_B = MIN_STRENGTH * _completed_basis(mean.lora_B, fixed.lora_B)
     return Factors(lora_A.astype(np.float32), lora_B.astype(np.float32))
+
+
+def sketch_roster(attempt: Attempt, members: Sequence[Member], global_rank: int, min_organisations: int) -> Roster:
+    """Return the roster of an exchange of basis sketches, which are summed like the changes of LoRA factors."""
+    sketching = (replace(member, rank=sketch_rank(member.rank, global_rank), scaling=1.0) for member in members)
+    return Roster(attempt, tuple(sketching), SKETCH_LIMIT, min_organisations)
 
 
 def _completed_basis(columns: Array, fallback: Array) -> NDArray[np.float64]:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from raflora.common.lora.basis_sketch import sketch_host_bytes, sketch_rank
+from raflora.common.moments_and_sketches.basis_sketch import sketch_host_bytes, sketch_rank
 from raflora.common.reports.quantities import BASIS_SKETCH
 from raflora.common.text.formatting import human_bytes
 from raflora.worker.agent.guard.report_offer import offer_by_settings

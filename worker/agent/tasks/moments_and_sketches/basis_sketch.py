@@ -1,12 +1,12 @@
-"""The task kind that computes a basis sketch (common/lora/basis_sketch.py)."""
+"""The task kind that computes a basis sketch (common/moments_and_sketches/basis_sketch.py)."""
 
 import asyncio
 from pathlib import Path
 
 import structlog
 
-from raflora.common.lora.basis_sketch import sketch_layout
 from raflora.common.lora.codec import check_file, read_module
+from raflora.common.moments_and_sketches.basis_sketch import sketch_layout
 from raflora.common.reports.quantities import BASIS_SKETCH
 from raflora.common.secure_aggregation.wide_sum import statistics_attempt
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining

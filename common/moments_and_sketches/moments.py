@@ -9,6 +9,9 @@ is the one that best reproduces every site's outputs on that site's inputs (RegM
 sums over sites, so they fit secure aggregation. A site without moments counts with the identity.
 
 An update holds the lower triangle of a Cholesky factor of M, so that any values stand for a valid M.
+
+The difference of two rounds' moments must not describe only a few records. The parts of an epoch, the cursor's blocks
+and partial updates (common/recipe/) all keep that rule. Token layers have no moments, which would list their tokens.
 """
 
 from collections.abc import Iterable
