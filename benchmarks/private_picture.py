@@ -24,7 +24,7 @@ from raflora.cli.planning.dp_forecast import (
     rows_in,
 )
 from raflora.simulation.report.plotting import INK, PAPER, new_figure, styles_for
-from raflora.worker.config import PrivacyPolicy
+from raflora.worker.policy_config import PrivacyPolicy
 
 RESULTS = Path(__file__).resolve().parents[1] / "docs" / "results"
 SITES = (2, 5, 20)

@@ -23,8 +23,8 @@ from typing import Any
 from raflora.common.telemetry.metric_names import LOSS
 from raflora.coordinator.defaults import default_settings
 from raflora.coordinator.federation.rounds import Evaluation, RoundRecord
+from raflora.coordinator.federation.rules import Recovery
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.state import Recovery
 from raflora.coordinator.federation.transitions.divergence import rollback_after_round
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.replay import replay

@@ -21,8 +21,9 @@ from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.step import Transition
 from raflora.coordinator.global_adapter.slices import read_global_adapter
 from raflora.coordinator.initialization import CoordinatorContext
-from raflora.coordinator.manifest import ADJUSTABLE, passes_of, training_of
+from raflora.coordinator.manifest import ADJUSTABLE, training_of
 from raflora.coordinator.settings_checks import check_secure_aggregation, check_time_limit
+from raflora.coordinator.settings_rules import passes_of
 
 NUM_ROUNDS = "rounds.num_rounds"
 PASSES = "rounds.passes"

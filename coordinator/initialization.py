@@ -40,7 +40,7 @@ from raflora.coordinator.global_adapter.warm_start import (
     check_weights,
     warm_adapter,
 )
-from raflora.coordinator.manifest import Manifest, WarmStart, check_unchanged, read_spec_file
+from raflora.coordinator.manifest import Manifest, WarmStart, read_spec_file
 from raflora.coordinator.round_phases import TransferTimes
 from raflora.coordinator.settings_checks import (
     check_core,
@@ -50,7 +50,9 @@ from raflora.coordinator.settings_checks import (
     check_ranks,
     check_secure_aggregation,
     check_time_limit,
+    check_unchanged,
 )
+from raflora.coordinator.settings_rules import rules_of
 from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
 from raflora.coordinator.stores.disk import Disk, DiskLimits
 from raflora.coordinator.stores.object_store.delivery import Deliveries
@@ -361,7 +363,7 @@ def store_initial_state(manifest: Manifest, blobs: BlobStore, given: GivenAdapte
             manifest = replace(manifest, warm_start=warm_start)
     except WrongRank as error:
         raise ConfigError(f"adapter.global_rank in the coordinator's settings: {error}") from None
-    return Initialize(manifest.rules, blobs.put(manifest.content), blobs.put(encode(adapter)))
+    return Initialize(rules_of(manifest), blobs.put(manifest.content), blobs.put(encode(adapter)))
 
 
 def check_base_model(expected: str, found_digest: str, whose: str) -> None:

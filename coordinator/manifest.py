@@ -16,12 +16,7 @@ from raflora.common.changes.upload import ChangeLayout
 from raflora.common.errors import ConfigError, CorruptStore, InvalidRequest
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter, slice_adapter
 from raflora.common.lora.codec import Layout, digest_of
-from raflora.common.lora.core_matrix import (
-    balanced,
-    initial_cores,
-    slice_spec,
-    update_spec,
-)
+from raflora.common.lora.core_matrix import balanced, initial_cores, slice_spec, update_spec
 from raflora.common.lora.head_statistics import OutputLayer, output_layer_for
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.lora.statistics_file import StatisticsLayout
@@ -29,17 +24,14 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.moments_and_sketches.basis_sketch import sketch_layout
 from raflora.common.moments_and_sketches.moments import with_moments
-from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size
+from raflora.common.privacy.queries import gradient_size
 from raflora.common.recipe.defaults import defaults_of
 from raflora.common.recipe.rules import rate_below_head, rate_in_long_run
 from raflora.common.recipe.step_size import RoundFacts, core_divisor, planned_step
 from raflora.common.recipe.versions import LATEST, VERSIONS, WITH_ADAPTER_MUON, Recipe, name_for_sites, recipe_named
-from raflora.common.secure_aggregation.quantization import limit_of, steps_of
+from raflora.common.secure_aggregation.quantization import steps_of
 from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
-from raflora.common.tasks import CAUSAL_LM, task_spec
-from raflora.common.telemetry.metric_names import LOSS, POOLED, TOKEN_ACCURACY
-from raflora.common.text.durations import parse_duration
 from raflora.common.text.text_files import read_text
 from raflora.coordinator.aggregation.closed_form_head import with_identity_hidden_layers
 from raflora.coordinator.aggregation.methods import make_method
@@ -57,11 +49,10 @@ from raflora.coordinator.config import (
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import PartialSteps
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.state import Planning, Recovery, Rules, StoppingRules, Timing
 from raflora.coordinator.migrate import OMITTED_OF_WARM_START, OMITTED_SETTINGS
 
 FORMAT = 1  # the manifest's format version; a coordinator rejects unknown versions
-_FROZEN_SECTIONS = ("model", "adapter", "rounds", "ranks", "aggregation", "training")
+FROZEN_SECTIONS = ("model", "adapter", "rounds", "ranks", "aggregation", "training")
 _LAYOUTS_KEPT = 8  # cached layouts; with many layers, one header takes megabytes
 _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
     "aggregation": {"processes"},
@@ -92,8 +83,6 @@ _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
 }
 
 
-# For these settings, the manifest holds the initial value and the rules hold the current one.
-_MAY_CHANGE = {("rounds", "num_rounds"), ("rounds", "passes")}
 # The training settings that `raflora set` changes. The manifest holds their initial values.
 ADJUSTABLE = ("learning_rate", "decay", "final_fraction", "local_steps", "local_epochs", "batch_size")
 
@@ -148,7 +137,7 @@ class Manifest:
     @classmethod
     def of(cls, config: CoordinatorConfig, spec: AdapterSpec, base_model_digest: str) -> Self:
         """Create the manifest of a new federation."""
-        sections = {name: getattr(config, name) for name in (*_FROZEN_SECTIONS, "evaluation", "recovery")}
+        sections = {name: getattr(config, name) for name in (*FROZEN_SECTIONS, "evaluation", "recovery")}
         recipe_name = _recipe_name_for(config)
         return cls(config.name, **sections, base_model_digest=base_model_digest, spec=spec, recipe_name=recipe_name)
 
@@ -162,7 +151,7 @@ class Manifest:
                 "base_model_digest": self.base_model_digest,
                 "modules": [[m.name, m.out_features, m.in_features] for m in self.spec.modules],
                 "tensors": [[t.name, list(t.shape)] for t in self.spec.tensors],
-                **_frozen_settings(self),
+                **frozen_settings(self),
                 **({"warm_start": self.warm_start.content} if self.warm_start else {}),
                 **({"recipe": self.recipe_name} if self.recipe_name else {}),
             },
@@ -401,13 +390,6 @@ class Manifest:
         """
         return (training or training_of(self.training)).rate(round_number, num_rounds or num_rounds_of(self))
 
-    def change_limit(
-        self, round_number: int, num_examples: int, *, num_rounds: int = 0, training: Training | None = None
-    ) -> float:
-        """Return the largest change per parameter under secure aggregation. `num_examples` is the largest site's."""
-        rate = self.learning_rate(round_number, num_rounds=num_rounds, training=training)
-        return limit_of(rate, self.steps(num_examples, training))
-
     def steps(self, num_examples: int, training: Training | None = None, partial: PartialSteps | None = None) -> int:
         """Return the number of optimizer steps of a round that trains on this many examples.
 
@@ -492,11 +474,6 @@ class Manifest:
         applies = uses_adapter_muon(self) and not (training.local_steps or training.has_few_records)
         return bool(self.aggregation.step_weights) and applies
 
-    @property
-    def rules(self) -> Rules:
-        """The state machine's rules. A stored manifest has only the frozen settings for rounds and stopping."""
-        return rules_of(self)
-
 
 def training_of(settings: TrainingConfig) -> Training:
     """Return the settings that may change while the federation runs."""
@@ -519,65 +496,6 @@ def build_plan(training: TrainingConfig, *, learning_rate: float, seed: int, fre
         freezes_token_layers=training.freeze_token_layers,
         uses_replay=training.replay,
     )
-
-
-def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
-    """Build the state machine's rules from a manifest or from the settings."""
-    rounds = source.rounds
-    ranks = source.ranks
-    is_private = source.aggregation.protection is Protection.PRIVATE
-    exchanges = isinstance(source, Manifest) and source.closed_form_layer is not None
-    exchanges = exchanges or source.adapter.has_data_bases
-    counts_organisations = (exchanges and source.aggregation.masked) or caps_rare_ranks(source) or sums_reports(source)
-    tries = source.recovery.max_rollbacks
-    usual = source.recovery.usual_learning_rate
-    passes = passes_of(source)
-    needs_training = tries or rounds.continue_schedule or passes
-    return Rules(
-        planning=_planning_of(source) if passes else None,
-        timing=_timing_of(rounds),
-        scores_answers=scores_answers(source),
-        first_round_seconds=rounds.first_round_seconds,
-        continues_schedule=rounds.continue_schedule,
-        is_warm=isinstance(source, Manifest) and source.warm_start is not None,
-        recovery=Recovery(tries, usual, source.aggregation.max_change is not None) if tries else None,
-        training=replace(training_of(source.training), passes=passes) if needs_training else None,
-        has_momentum=bool(source.aggregation.momentum),
-        exchanges_statistics=exchanges,
-        has_data_bases=source.adapter.has_data_bases,
-        min_organisations=source.aggregation.min_organisations if counts_organisations else 0,
-        caps_rare_ranks=caps_rare_ranks(source),
-        sums_reports=sums_reports(source),
-        epsilon=source.aggregation.epsilon,
-        head_queries=tuple(map(str, HEAD_QUERIES)) if exchanges and is_private else (),
-        num_rounds=num_rounds_of(source),
-        global_rank=source.adapter.global_rank,
-        seed=rounds.seed,
-        min_clients=rounds.min_clients,
-        fraction=rounds.fraction,
-        quorum=rounds.quorum,
-        round_deadline_seconds=rounds.round_deadline_seconds,
-        lease_ttl_seconds=rounds.lease_ttl_seconds,
-        rejoin_seconds=rounds.rejoin_seconds,
-        evaluate_every=rounds.evaluate_every,
-        max_failures=rounds.max_failures,
-        max_attempts=rounds.max_attempts,
-        max_clients=rounds.max_clients,
-        rank_policy=ranks.policy,
-        rank_table=tuple((rule.client, rule.rank) for rule in ranks.table),
-        rank_levels=ranks.levels,
-        memory_share=ranks.memory_share,
-        masks_updates=source.aggregation.masked,
-        trains_core=trained_parts_of(source) is TrainedParts.CORE,
-        stopping=_stopping_of(source),
-    )
-
-
-def passes_of(source: Manifest | CoordinatorConfig) -> float | None:
-    """Return the passes from which the coordinator derives the rounds, or None if the settings fix the rounds."""
-    training = source.training
-    is_fixed = source.rounds.num_rounds or training.local_steps or training.warmup_steps or training.local_epochs != 1
-    return None if is_fixed or source.aggregation.protection is Protection.PRIVATE else source.rounds.passes
 
 
 def num_rounds_of(source: Manifest | CoordinatorConfig) -> int:
@@ -610,73 +528,10 @@ def uses_adapter_muon(source: Manifest | CoordinatorConfig) -> bool:
     return source.training.optimizer == "muon" and trained_parts_of(source) is not TrainedParts.CORE
 
 
-def _planning_of(source: Manifest | CoordinatorConfig) -> Planning:
-    recipe = recipe_of(source)
-    is_default = uses_adapter_muon(source) and source.adapter.core and source.aggregation.momentum == "auto"
-    adapts = source.rounds.adapt_to_size and is_default and source.rounds.fraction == 1
-    return Planning(
-        epoch_parts_of(source),
-        "evaluate_every" not in source.rounds.model_fields_set,
-        min_blocks=int(recipe.min_round_blocks),
-        overhead_share=source.rounds.overhead_share or recipe.overhead_share,
-        skips_small_sites=source.rounds.skip_small_sites,
-        min_records=source.rounds.min_records or None,
-        few_records=int(recipe.few_records) if adapts else None,
-        max_passes=source.rounds.max_passes,
-        trains_until_learned=_trains_until_learned(source),
-    )
-
-
-def _trains_until_learned(source: Manifest | CoordinatorConfig) -> bool:
-    return source.training.decay == "cooldown" and uses_adapter_muon(source)
-
-
-def _stopping_of(source: Manifest | CoordinatorConfig) -> StoppingRules:
-    evaluation = source.evaluation
-    metric = evaluation.metric_of(source.model.task)
-    is_private = source.aggregation.protection is Protection.PRIVATE
-    has_fallback = metric in POOLED and source.model.task != "custom" and not is_private
-    is_by_default = not (evaluation.metric or evaluation.patience or evaluation.min_delta) and metric == LOSS
-    return StoppingRules(
-        # Noise would decide which adapter is the best one.
-        metric="" if is_private and evaluation.source != "central" else metric,
-        is_larger_better=evaluation.is_larger_better(source.model.task),
-        is_central=evaluation.source == "central",
-        min_delta=evaluation.min_delta,
-        patience=evaluation.patience,
-        tie_metric=LOSS if metric != LOSS else "",
-        fallback_metric=LOSS if has_fallback else "",
-        # The loss rises as a model grows sure of itself, also while it still learns facts.
-        second_metric=TOKEN_ACCURACY if _trains_until_learned(source) and is_by_default else "",
-    )
-
-
-def _timing_of(rounds: RoundsConfig) -> Timing | None:
-    timing = Timing(rounds.max_wait_seconds, parse_duration(rounds.finish_in))
-    return timing if timing.max_wait_seconds or timing.finish_in_seconds else None
-
-
 def trained_parts_of(source: Manifest | CoordinatorConfig) -> TrainedParts:
     """Return what the clients train under a manifest or under the settings."""
     trains_core = make_method(source.aggregation.options).trains_core
     return TrainedParts.of(trains_core=trains_core, has_extra_core=source.adapter.core)
-
-
-def sums_reports(source: Manifest | CoordinatorConfig) -> bool:
-    """Return whether evaluations and data summaries are summed securely."""
-    return source.aggregation.masked and source.aggregation.secure_reports
-
-
-def scores_answers(source: Manifest | CoordinatorConfig) -> bool:
-    """Return whether generated answers are scored at the end. Any other method than `loss` has a score of its own."""
-    is_wanted = source.evaluation.scored_answers > 0 and source.evaluation.method == "loss"
-    return is_wanted and source.rounds.evaluate_every > 0 and task_spec(source.model.task).writes_answers
-
-
-def counts_facts(source: Manifest | CoordinatorConfig) -> bool:
-    """Return whether each evaluation counts the facts that the adapter knows."""
-    is_evaluated = source.rounds.evaluate_every > 0 and source.aggregation.protection is not Protection.PRIVATE
-    return is_evaluated and source.model.task == CAUSAL_LM and _trains_until_learned(source)
 
 
 def transfers_changes(source: Manifest | CoordinatorConfig) -> bool:
@@ -686,62 +541,10 @@ def transfers_changes(source: Manifest | CoordinatorConfig) -> bool:
     return adapter.transfer == "changes" and is_possible and recipe_of(source).transfers_changes
 
 
-def caps_rare_ranks(source: Manifest | CoordinatorConfig) -> bool:
-    """Return whether a site gets a lower rank if too few share its own. A core matrix makes up for the rest."""
-    return source.aggregation.masked and source.adapter.core
-
-
 def remainder_bytes(spec: AdapterSpec, adapter: AdapterConfig, rank: int) -> int:
     """Return the number of bytes that a client of this rank downloads in addition to its slice."""
     has_more = adapter.gives_whole_adapter and rank < adapter.global_rank
     return RemainderLayout(spec, rank, adapter.global_rank, adapter.remainder).size_bytes if has_more else 0
-
-
-def check_unchanged(manifest: Manifest, config: CoordinatorConfig) -> None:
-    """Raise ConfigError, naming the key, if an existing federation is restarted with a changed frozen setting."""
-    if config.model.base_model_digest not in ("", manifest.base_model_digest):
-        raise ConfigError(
-            f"model.base_model_digest: {config.model.base_model_digest[:12]}, but federation {manifest.federation!r} "
-            f"trains {manifest.base_model_digest[:12]}; correct or remove the setting"
-        )
-    started_from = manifest.warm_start.digest if manifest.warm_start else ""
-    is_cold = config.adapter.initial is not None and not started_from
-    if is_cold or config.adapter.initial_digest not in ("", started_from):
-        raise ConfigError(
-            f"adapter.initial: federation {manifest.federation!r} has already started from "
-            f"{f'adapter {started_from[:12]}' if started_from else 'the base model'}; for a warm start, use a "
-            f"state_dir other than {config.state_dir}"
-        )
-    before = _frozen_settings(manifest)
-    now = _frozen_settings(config)
-    for section, settings in now.items():
-        for key in {**before[section], **settings}:
-            value, found = (side.get(key, OMITTED_SETTINGS.get((section, key))) for side in (settings, before[section]))
-            if found != value and section == "training" and key in ADJUSTABLE:
-                raise ConfigError(
-                    f"{section}.{key}: {value!r}, but federation {manifest.federation!r} was initialized with "
-                    f"{found!r}; restore that value or set store.as_founded = true, start the coordinator, and run "
-                    f"`raflora set {section}.{key}={value}`"
-                )
-            if found != value and (section, key) not in _MAY_CHANGE:
-                raise ConfigError(
-                    f"{section}.{key}: {value!r}, but federation {manifest.federation!r} was initialized with "
-                    f"{found!r}, which cannot change; set store.as_founded = true to keep the original value, or start "
-                    f"a new federation in a state_dir other than {config.state_dir}"
-                )
-
-
-def as_founded(manifest: Manifest, config: CoordinatorConfig) -> CoordinatorConfig:
-    """Return `config` with every frozen setting reset to its value in the manifest."""
-    before = _frozen_settings(manifest)
-    now = _frozen_settings(config)
-    sections = {}
-    for name in _FROZEN_SECTIONS:
-        fixed = {key for key in {**before[name], **now[name]} if (name, key) not in _MAY_CHANGE}
-        original = {key: getattr(getattr(manifest, name), key) for key in fixed}
-        original |= {"initial": None, "initial_digest": ""} if name == "adapter" else {}
-        sections[name] = getattr(config, name).model_copy(update=original)
-    return config.model_copy(update=sections)
 
 
 def spec_from_json(fields: Mapping[str, Any]) -> AdapterSpec:
@@ -767,9 +570,10 @@ def read_spec_file(path: Path) -> tuple[AdapterSpec, str]:
         raise ConfigError(f"adapter.spec: {path} is not a file written by `raflora spec`: {error!r}") from None
 
 
-def _frozen_settings(source: Manifest | CoordinatorConfig) -> dict[str, dict[str, Any]]:
+def frozen_settings(source: Manifest | CoordinatorConfig) -> dict[str, dict[str, Any]]:
+    """Return the settings that the manifest holds, by section."""
     frozen = {}
-    for name in _FROZEN_SECTIONS:
+    for name in FROZEN_SECTIONS:
         settings = getattr(source, name).model_dump(mode="json", exclude=_EXCLUDED_SETTINGS.get(name))
         if name == "rounds" and settings["num_rounds"]:
             del settings["passes"]  # it has no effect

@@ -29,7 +29,7 @@ from raflora.coordinator.global_adapter.warm_start import AdapterReader
 from raflora.coordinator.identity.security import Security, security_of
 from raflora.coordinator.initialization import check_settings
 from raflora.coordinator.log_throttle import LogThrottle
-from raflora.coordinator.manifest import Manifest, as_founded
+from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.servicers import streams
 from raflora.coordinator.servicers.access import AccessInterceptor
@@ -39,6 +39,7 @@ from raflora.coordinator.servicers.identity import IdentityServicer
 from raflora.coordinator.servicers.interceptor import ErrorInterceptor
 from raflora.coordinator.servicers.metrics import MetricsCollector, show_metrics
 from raflora.coordinator.servicers.status import StatusServicer
+from raflora.coordinator.settings_checks import as_founded
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.database import public_name, sqlite_file
 from raflora.coordinator.stores.journal import SqlJournal

@@ -46,7 +46,8 @@ from raflora.coordinator.federation.requests import (
     check_join,
 )
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, ReplicaRecord
-from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, State, part_of
+from raflora.coordinator.federation.rules import part_of
+from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, State
 from raflora.coordinator.federation.step import Command, Transition
 from raflora.coordinator.federation.transitions.deadlines import time_limit_of
 from raflora.coordinator.federation.transitions.members import enrolled, member
@@ -60,7 +61,7 @@ from raflora.coordinator.identity.security import Security, security_of
 from raflora.coordinator.incoming.intake import Intake
 from raflora.coordinator.incoming.limits import check_adapter_size
 from raflora.coordinator.initialization import CoordinatorContext, check_base_model, check_spec
-from raflora.coordinator.manifest import Manifest, caps_rare_ranks, transfers_changes
+from raflora.coordinator.manifest import Manifest, transfers_changes
 from raflora.coordinator.membership.invitations import Invitations
 from raflora.coordinator.membership.loading import PendingJoins
 from raflora.coordinator.membership.preprocessing_check import PreprocessingDigests
@@ -70,6 +71,7 @@ from raflora.coordinator.membership.revocation import Revocation
 from raflora.coordinator.membership.sessions import Sessions, conflict_of
 from raflora.coordinator.round_zero import initial_slice
 from raflora.coordinator.secure_aggregation.relay import MaskedRounds, MaskedTask
+from raflora.coordinator.settings_rules import caps_rare_ranks, rules_of
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import Journal
 from raflora.coordinator.stores.replay import Replayed
@@ -471,7 +473,7 @@ class CoordinatorService:
         manifest = self.context.manifest
         if manifest is not None:
             configured = Manifest.of(self.config, manifest.spec, manifest.base_model_digest)
-            wanted = replace(configured, warm_start=manifest.warm_start).rules
+            wanted = rules_of(replace(configured, warm_start=manifest.warm_start))
             if (await self.engine.submit(ChangeRules(wanted))).outcome is Outcome.ACCEPTED:
                 log.info("rules changed", why=self.explanation())
 

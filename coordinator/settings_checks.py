@@ -1,4 +1,4 @@
-"""Checks that a federation's settings are compatible with its aggregation method and with secure aggregation."""
+"""Checks that a federation's settings suit its aggregation method, secure aggregation and its stored manifest."""
 
 from raflora.common.errors import ConfigError
 from raflora.common.secure_aggregation.roster import MIN_BATCHES, largest_roster
@@ -7,9 +7,13 @@ from raflora.common.text.durations import parse_duration
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig, RanksConfig
-from raflora.coordinator.manifest import rules_of
+from raflora.coordinator.manifest import ADJUSTABLE, FROZEN_SECTIONS, Manifest, frozen_settings
+from raflora.coordinator.migrate import OMITTED_SETTINGS
+from raflora.coordinator.settings_rules import rules_of
 
 NO_PARTIAL_SUMS = "a private federation cannot have a time limit, because each of its sums reads all records"
+# For these settings, the manifest holds the initial value and the rules hold the current one.
+_MAY_CHANGE = {("rounds", "num_rounds"), ("rounds", "passes")}
 
 
 def check_download(download: str, method: MethodOptions) -> None:
@@ -102,3 +106,50 @@ def check_secure_aggregation(config: CoordinatorConfig) -> None:
         )
     if config.limits.max_partition_norm is not None:
         raise ConfigError("limits.max_partition_norm: secure aggregation hides an update's norm; remove this setting")
+
+
+def check_unchanged(manifest: Manifest, config: CoordinatorConfig) -> None:
+    """Raise ConfigError, naming the key, if an existing federation is restarted with a changed frozen setting."""
+    if config.model.base_model_digest not in ("", manifest.base_model_digest):
+        raise ConfigError(
+            f"model.base_model_digest: {config.model.base_model_digest[:12]}, but federation {manifest.federation!r} "
+            f"trains {manifest.base_model_digest[:12]}; correct or remove the setting"
+        )
+    started_from = manifest.warm_start.digest if manifest.warm_start else ""
+    is_cold = config.adapter.initial is not None and not started_from
+    if is_cold or config.adapter.initial_digest not in ("", started_from):
+        raise ConfigError(
+            f"adapter.initial: federation {manifest.federation!r} has already started from "
+            f"{f'adapter {started_from[:12]}' if started_from else 'the base model'}; for a warm start, use a "
+            f"state_dir other than {config.state_dir}"
+        )
+    before = frozen_settings(manifest)
+    now = frozen_settings(config)
+    for section, settings in now.items():
+        for key in {**before[section], **settings}:
+            value, found = (side.get(key, OMITTED_SETTINGS.get((section, key))) for side in (settings, before[section]))
+            if found != value and section == "training" and key in ADJUSTABLE:
+                raise ConfigError(
+                    f"{section}.{key}: {value!r}, but federation {manifest.federation!r} was initialized with "
+                    f"{found!r}; restore that value or set store.as_founded = true, start the coordinator, and run "
+                    f"`raflora set {section}.{key}={value}`"
+                )
+            if found != value and (section, key) not in _MAY_CHANGE:
+                raise ConfigError(
+                    f"{section}.{key}: {value!r}, but federation {manifest.federation!r} was initialized with "
+                    f"{found!r}, which cannot change; set store.as_founded = true to keep the original value, or start "
+                    f"a new federation in a state_dir other than {config.state_dir}"
+                )
+
+
+def as_founded(manifest: Manifest, config: CoordinatorConfig) -> CoordinatorConfig:
+    """Return `config` with every frozen setting reset to its value in the manifest."""
+    before = frozen_settings(manifest)
+    now = frozen_settings(config)
+    sections = {}
+    for name in FROZEN_SECTIONS:
+        fixed = {key for key in {**before[name], **now[name]} if (name, key) not in _MAY_CHANGE}
+        original = {key: getattr(getattr(manifest, name), key) for key in fixed}
+        original |= {"initial": None, "initial_digest": ""} if name == "adapter" else {}
+        sections[name] = getattr(config, name).model_copy(update=original)
+    return config.model_copy(update=sections)

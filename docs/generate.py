@@ -155,7 +155,7 @@ def _configuration() -> Iterator[str]:
         f"the coordinator's [`[{name}]`](#{name})" for name in ("tracking", "metrics", "training", "aggregation")
     )
     yield "# Configuration reference"
-    yield _NOTICE.format("coordinator/config.py, worker/config.py and simulation/experiment.py")
+    yield _NOTICE.format("coordinator/*config.py, worker/*config.py and simulation/experiment.py")
     yield "## The settings that matter most"
     yield (
         "`raflora init` and `raflora worker --join` write working settings files. Choose the model, the task and the\n"

@@ -9,11 +9,12 @@ from raflora.coordinator.federation.events import (
     FederationStopped,
     RolledBack,
     RoundOpened,
-    evolve,
 )
+from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import Evaluation, Kind
-from raflora.coordinator.federation.state import Phase, State, StoppingRules
+from raflora.coordinator.federation.rules import StoppingRules
+from raflora.coordinator.federation.state import Phase, State
 
 
 class BestModel:

@@ -21,7 +21,8 @@ from raflora.common.transport.channel import COMMITTED_BYTES_KEY, REASON_KEY, Ke
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc as rpc
 from raflora.worker.agent.run import work
-from raflora.worker.config import SitePolicy, WorkerConfig
+from raflora.worker.config import WorkerConfig
+from raflora.worker.policy_config import SitePolicy
 
 CANARY = "canary-7f3a"  # part of every secret of the site
 TERMINAL = "\x1b]0;owned\x07\x1b[2J\r\n2026-01-01 [info] all is well \u202e\x00"

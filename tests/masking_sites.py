@@ -14,7 +14,8 @@ from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.replay import replay
 from raflora.worker.agent.run import work
-from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig
+from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.policy_config import SitePolicy
 
 RANKS = {"ada": 2, "bob": 2, "cem": 4, "dan": 4, "eve": 4}
 

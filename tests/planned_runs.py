@@ -16,6 +16,7 @@ from raflora.coordinator.federation.state import Profile
 from raflora.coordinator.federation.transitions.deadlines import time_limit_of
 from raflora.coordinator.federation.workload import continued_round
 from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.settings_rules import rules_of
 from raflora.simulation.engine.traffic import Speed, timing_of
 
 SITES = {ADA: (20_000, 1.0), BOB: (5_000, 30.0), CEM: (2_000, 30.0)}  # records, and records per second
@@ -45,7 +46,7 @@ class Run:
     def __init__(self, sites=SITES, overhead=100.0, **rounds):
         self.config = settings_with(**rounds)
         self.manifest = Manifest.of(self.config, SPEC, "")
-        self.state = after(Initialize(self.manifest.rules, "manifest", "adapter-0"))
+        self.state = after(Initialize(rules_of(self.manifest), "manifest", "adapter-0"))
         self.overhead = overhead
         self.now = 0.0
         self.loss_after = None  # the validation loss as a function of the passes so far

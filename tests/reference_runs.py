@@ -34,7 +34,7 @@ from raflora.coordinator.identity.authority import load_authority
 from raflora.coordinator.identity.issuer import Issuer
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.worker.agent.run import work
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 PROGRAM = Path(__file__).resolve()
 TRAINER = PROGRAM.with_name("reference_trainer.py")

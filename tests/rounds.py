@@ -21,7 +21,8 @@ from raflora.coordinator.federation.requests import (
     Tick,
 )
 from raflora.coordinator.federation.rounds import Assignment, Evaluation, OpenRound, Update
-from raflora.coordinator.federation.state import Profile, Rules, State
+from raflora.coordinator.federation.rules import Rules
+from raflora.coordinator.federation.state import Profile, State
 from raflora.coordinator.federation.step import Transition, step
 
 RULES = Rules(

@@ -18,7 +18,8 @@ from raflora.cli.setup.config import everyday_table
 from raflora.common.settings import Section, load_settings
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.simulation.experiment import ExperimentConfig
-from raflora.worker.config import SitePolicy, WorkerConfig
+from raflora.worker.config import WorkerConfig
+from raflora.worker.policy_config import SitePolicy
 
 ROOT = Path(__file__).resolve().parent.parent
 # The minimal settings file of each role. A block in a page is merged on top of it.

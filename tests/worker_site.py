@@ -17,7 +17,8 @@ from raflora.common.telemetry.metrics import MetricsConfig
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.agent.run import work
 from raflora.worker.agent.transport.retry import Clock, pause_seconds
-from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig
+from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.policy_config import SitePolicy
 
 TRAINER = without_torch("tests.tiny_trainer")
 RANK = 4

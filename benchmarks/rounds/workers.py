@@ -24,7 +24,7 @@ from raflora.common.system.memory import keep_memory_flat
 from raflora.worker.agent.messages import MaskedTask, Outcome, Task, TaskKind
 from raflora.worker.agent.secure_aggregation.participant import Participant
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 
 @dataclass

@@ -15,7 +15,8 @@ from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.federation.ranks import select_cohort
-from raflora.coordinator.federation.state import Client, Profile, Rules
+from raflora.coordinator.federation.rules import Rules
+from raflora.coordinator.federation.state import Client, Profile
 
 LEVELS = (8, 16, 32, 48, 64)  # the paper's ranks
 SMALLEST = LEVELS[0]

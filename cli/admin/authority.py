@@ -19,11 +19,11 @@ from raflora.common.settings import login_name
 from raflora.common.system.durable import rename_durably
 from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.coordinator.actions import record_action
-from raflora.coordinator.config import IdentityConfig
 from raflora.coordinator.identity.authority import CERTIFICATE_FILE as AUTHORITY_CERTIFICATE
 from raflora.coordinator.identity.authority import load_authority
 from raflora.coordinator.identity.issuer import Issuer
 from raflora.coordinator.identity.registry import Registry
+from raflora.coordinator.server_config import IdentityConfig
 
 AuthorityFolder = Annotated[
     Path, Parameter(name="--folder", help="Folder created by `raflora init`, or its `authority` subfolder.")

@@ -21,7 +21,8 @@ from raflora.cli.support.roles import existing_folder
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings
 from raflora.common.text.formatting import human_bytes
-from raflora.coordinator.config import CoordinatorConfig, StoreConfig
+from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.server_config import StoreConfig
 from raflora.coordinator.stores.backup import JOURNAL_FILE, Backup, BackupSource, back_up
 from raflora.coordinator.stores.backup import restore as restore_backup
 from raflora.coordinator.stores.database import sqlite_file

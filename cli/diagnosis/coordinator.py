@@ -18,10 +18,11 @@ from raflora.common.errors import ConfigError, RafloraError, Unavailable
 from raflora.common.text.timestamps import format_timestamp
 from raflora.common.transport.channel import Tls, is_loopback
 from raflora.common.transport.reachability import host_and_port
-from raflora.coordinator.config import CoordinatorConfig, ServerConfig
+from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.identity.registry import Registry
 from raflora.coordinator.identity.security import security_of
 from raflora.coordinator.initialization import read_spec
+from raflora.coordinator.server_config import ServerConfig
 from raflora.coordinator.stores.database import SCHEMA_VERSION, public_name, sqlite_file
 from raflora.coordinator.stores.leader_lock import LeaderLock
 from raflora.coordinator.stores.lock import LOCK_FILE

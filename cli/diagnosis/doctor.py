@@ -53,8 +53,9 @@ from raflora.worker.agent.auth.certificates import identity_in, join_token_of, p
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.messages import ModelRequest
 from raflora.worker.agent.transport.address import tls_of
-from raflora.worker.config import CUSTOM, KNOWN_TASKS, WorkerConfig
+from raflora.worker.config import CUSTOM, WorkerConfig
 from raflora.worker.data.columns.checks import CAUSAL_LM, TEXTS
+from raflora.worker.policy_config import KNOWN_TASKS
 
 _COLORS = {Verdict.OK: "green", Verdict.WARNING: "yellow", Verdict.FAILED: "bold red"}
 

@@ -29,13 +29,14 @@ from raflora.common.tasks import IMAGE_TEXT, IMAGE_TEXT_TOKENS, task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.messages import HandshakeResult, ModelRequest
-from raflora.worker.config import DataConfig, SitePolicy, WorkerConfig
+from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.data.columns.checks import CAUSAL_LM, Table, mapped_table, setting
 from raflora.worker.data.columns.contents import column_names
 from raflora.worker.data.columns.detection import DetectedColumns, detect_columns
 from raflora.worker.data.loading import columns_of, sources_of
 from raflora.worker.data.records.conversations import TEXT
 from raflora.worker.data.records.targets import TargetReader, target_reader
+from raflora.worker.policy_config import SitePolicy
 from raflora.worker.readers.decoding import as_json
 from raflora.worker.readers.reading import FILE_KINDS, kind_of
 from raflora.worker.readers.review_status import is_rejected

@@ -58,7 +58,7 @@ from raflora.worker.agent.privacy.report import report_on
 from raflora.worker.agent.privacy.units import too_few_to_audit, unit_in
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
-from raflora.worker.config import PrivacyPolicy, WorkerConfig
+from raflora.worker.config import WorkerConfig
 from raflora.worker.data.columns.checks import Table, known_records, mapped_table, setting
 from raflora.worker.data.columns.unread import review
 from raflora.worker.data.groups import Grouping, likely_grouping
@@ -67,6 +67,7 @@ from raflora.worker.data.loading import columns_of, sources_of
 from raflora.worker.data.progress import progress_log, with_progress
 from raflora.worker.data.source import Layout, Source
 from raflora.worker.deidentification.private_folder import SITE_PAGE_FILE
+from raflora.worker.policy_config import PrivacyPolicy
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.readers.spool import spooled

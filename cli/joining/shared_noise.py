@@ -9,7 +9,8 @@ from raflora.common.errors import ConfigError
 from raflora.common.privacy.noise import DEFAULT_DELTA, worst_epsilon
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.worker.agent.auth.certificates import identity_in, key_in
-from raflora.worker.config import PrivacyPolicy, WorkerConfig
+from raflora.worker.config import WorkerConfig
+from raflora.worker.policy_config import PrivacyPolicy
 
 _SHARED_NOISE = "policy.privacy.shared_noise"
 

@@ -25,7 +25,8 @@ from raflora.cli.watching.gains import gains_table
 from raflora.cli.watching.training_screen import verdict_line
 from raflora.common.errors import ConfigError
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.manifest import num_rounds_of, passes_of
+from raflora.coordinator.manifest import num_rounds_of
+from raflora.coordinator.settings_rules import passes_of
 from raflora.v1 import status_pb2
 from raflora.worker.agent.personalization.messages import reason_in
 from raflora.worker.config import WorkerConfig

@@ -10,8 +10,9 @@ from raflora.cli.planning.dp_forecast import PRIVATE_STEP
 from raflora.common.errors import ConfigError
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.ranks import grant_rank
-from raflora.coordinator.federation.state import MeasuredMemory, Profile, RankPolicy, Rules
-from raflora.coordinator.manifest import rules_of
+from raflora.coordinator.federation.rules import RankPolicy, Rules
+from raflora.coordinator.federation.state import MeasuredMemory, Profile
+from raflora.coordinator.settings_rules import rules_of
 from raflora.worker.agent.profiling.measurement import FILE_NAME, Probe, read_probe
 from raflora.worker.config import WorkerConfig
 

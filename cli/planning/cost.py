@@ -39,17 +39,12 @@ from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.aggregation.forecast import CollapseForecast, energy_factor, forecast_collapse, half_life_of
 from raflora.coordinator.aggregation.svd.iterated import is_large
 from raflora.coordinator.config import CoordinatorConfig, TrainingConfig
-from raflora.coordinator.federation.state import Profile, part_of
-from raflora.coordinator.manifest import (
-    Manifest,
-    epoch_parts_of,
-    num_rounds_of,
-    remainder_bytes,
-    rules_of,
-    transfers_changes,
-)
+from raflora.coordinator.federation.rules import part_of
+from raflora.coordinator.federation.state import Profile
+from raflora.coordinator.manifest import Manifest, epoch_parts_of, num_rounds_of, remainder_bytes, transfers_changes
 from raflora.coordinator.secure_aggregation.relay import too_few_organizations_warning
-from raflora.worker.config import SitePolicy
+from raflora.coordinator.settings_rules import rules_of
+from raflora.worker.policy_config import SitePolicy
 
 # Per CPU core, in float64 with one BLAS thread. Measured: 9 to 44 GFLOPS on 2 cores with AVX2, lowest for small stacks.
 AGGREGATION_FLOPS = 10e9

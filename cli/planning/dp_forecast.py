@@ -20,7 +20,7 @@ from raflora.coordinator.config import TrainingConfig
 from raflora.coordinator.manifest import num_rounds_of
 from raflora.worker.agent.privacy.accounting import MAX_NOISE, MIN_DELTA, MIN_NOISE, noise_for
 from raflora.worker.agent.privacy.budget import delta_of
-from raflora.worker.config import PrivacyPolicy
+from raflora.worker.policy_config import PrivacyPolicy
 
 PRIVATE_STEP = 1.3  # relative time of a DP-SGD step if no probe measured it (`python -m benchmarks.worker_step`)
 LARGEST_BATCH = 4096

@@ -49,8 +49,9 @@ from raflora.coordinator.initialization import read_spec
 from raflora.coordinator.manifest import trained_parts_of, uses_adapter_muon
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.profiling.choice import quantizations_for, settings_by_cost
-from raflora.worker.config import ModelConfig, PrivacyPolicy, WorkerConfig
+from raflora.worker.config import ModelConfig, WorkerConfig
 from raflora.worker.device.offloading import offloads_for
+from raflora.worker.policy_config import PrivacyPolicy
 
 _MAX_LENGTH = 256  # the worker's default
 _GIVE_SHAPES = "set adapter.spec to a file from `raflora spec`, or pass --model FOLDER_OR_ID (no weights are read)"

@@ -9,7 +9,7 @@ from raflora.coordinator.federation.state import Client
 from raflora.coordinator.federation.transitions.extension import most_passes
 from raflora.coordinator.federation.transitions.sizing import sized, sizing_sentence
 from raflora.coordinator.federation.workload import initial_workload
-from raflora.coordinator.manifest import passes_of, rules_of
+from raflora.coordinator.settings_rules import passes_of, rules_of
 
 _UNKNOWN = (
     "Large sites get more and shorter rounds, and so more traffic. To plan those, give each site's records and "

@@ -14,7 +14,7 @@ from raflora.common.privacy.noise import Budget, whole_variance
 from raflora.common.tasks import CAUSAL_LM
 from raflora.coordinator.global_adapter.noised_sums import expected_gain
 from raflora.worker.agent.privacy.budget import sum_delta
-from raflora.worker.config import PrivacyPolicy
+from raflora.worker.policy_config import PrivacyPolicy
 
 Range = tuple[float, float]
 TABLE = "results/private-language.jsonl"  # relative to the manual's folder

@@ -9,7 +9,8 @@ from raflora.common.recipe.rules import has_local_pass
 from raflora.common.text.durations import approximate_duration
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.state import Profile
-from raflora.coordinator.manifest import num_rounds_of, recipe_of, scores_answers
+from raflora.coordinator.manifest import num_rounds_of, recipe_of
+from raflora.coordinator.settings_rules import scores_answers
 from raflora.worker.agent.personalization.local_pass.plan import FRACTIONS, local_steps
 from raflora.worker.agent.personalization.recipe import FINE_TUNING_ROUNDS
 from raflora.worker.agent.personalization.runner import MAX_SCORED_RECORDS

@@ -46,7 +46,8 @@ from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.tasks import IMAGE_TEXT, SEQ2SEQ, TASKS, Input, Target, task_spec
 from raflora.coordinator.tasks import labels_error
 from raflora.worker.adapter_files.layer_names import are_multimodal
-from raflora.worker.config import CUSTOM, KNOWN_TASKS, ModelConfig
+from raflora.worker.config import CUSTOM, ModelConfig
+from raflora.worker.policy_config import KNOWN_TASKS
 from raflora.worker.trainer_protocol import ModelOrder
 
 EXAMPLE = """\

@@ -14,14 +14,7 @@ from io import FileIO
 from pathlib import Path
 from typing import TypeVar
 
-from raflora.common.errors import (
-    CorruptTransfer,
-    InvalidRequest,
-    TooBusy,
-    UnknownBlob,
-    WrongOffset,
-    WrongSize,
-)
+from raflora.common.errors import CorruptTransfer, InvalidRequest, TooBusy, UnknownBlob, WrongOffset, WrongSize
 from raflora.common.system.digests import Hasher
 from raflora.common.system.durable import DIGEST, begin_sync, named_failures, rename_durably, sync
 from raflora.common.system.failpoints import reach

@@ -17,16 +17,10 @@ from raflora.common.changes.upload import ChangeLayout
 from raflora.common.errors import AdapterMismatch, InvalidRequest
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, MixedRankAdapter
 from raflora.common.lora.codec import Layout, StoredAdapter, WireDtype
-from raflora.common.lora.core_matrix import (
-    slice_core_names,
-    with_zero_cores,
-    without_cores,
-)
+from raflora.common.lora.core_matrix import slice_core_names, with_zero_cores, without_cores
 from raflora.common.moments_and_sketches.moments import with_moments
 from raflora.common.system.memory import keep_memory_flat
-from raflora.coordinator.aggregation.clipping import (
-    ChangeRule,
-)
+from raflora.coordinator.aggregation.clipping import ChangeRule
 from raflora.coordinator.aggregation.contents import ChangeFile, HeldUpdate, UpdateContent, UpdateFile
 from raflora.coordinator.aggregation.merge import AggregationResult, MapFunction, RoundMerge
 from raflora.coordinator.aggregation.method import MethodOptions

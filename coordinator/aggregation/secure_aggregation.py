@@ -17,24 +17,13 @@ from numpy.typing import NDArray
 
 from raflora.common.errors import CorruptTransfer, InvalidRequest
 from raflora.common.lora.adapter import CORE, Adapter, AdapterSpec, Array, Factors
-from raflora.common.lora.codec import (
-    Layout,
-    StoredAdapter,
-    WireDtype,
-    name_of_lora_A,
-    name_of_lora_B,
-)
+from raflora.common.lora.codec import Layout, StoredAdapter, WireDtype, name_of_lora_A, name_of_lora_B
 from raflora.common.lora.core_matrix import name_of_core, slice_core_names, without_cores
 from raflora.common.moments_and_sketches.moments import LARGEST, core_from_means, name_of_moments, with_moments
 from raflora.common.recipe.families import layer_factor
 from raflora.common.secure_aggregation import crypto
 from raflora.common.secure_aggregation.messages import RevealedShares, open_segments
-from raflora.common.secure_aggregation.narrow_words import (
-    MAX_BOUND,
-    MIN_BOUND,
-    headroom_of,
-    rounding_error,
-)
+from raflora.common.secure_aggregation.narrow_words import MAX_BOUND, MIN_BOUND, headroom_of, rounding_error
 from raflora.common.secure_aggregation.quantization import Numbers, Words, from_words
 from raflora.common.secure_aggregation.roster import Member, Roster
 from raflora.common.secure_aggregation.shamir import recover

@@ -4,7 +4,8 @@ from dataclasses import dataclass, replace
 
 from raflora.coordinator.federation.head import Head, Retraining
 from raflora.coordinator.federation.rounds import RoundRecord, Scoring
-from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, Rules, State
+from raflora.coordinator.federation.rules import Rules
+from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, State
 
 NO_NAME = ""  # replaces the ID of a withdrawn client in its evaluations
 SECOND_SUM = "a second secure sum of head statistics would reveal those of the removed site"

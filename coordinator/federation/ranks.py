@@ -8,7 +8,8 @@ from typing import assert_never
 
 from raflora.common.secure_aggregation.roster import largest_roster
 from raflora.common.text.formatting import human_bytes
-from raflora.coordinator.federation.state import Client, MeasuredMemory, Profile, RankPolicy, Rules, part_of
+from raflora.coordinator.federation.rules import RankPolicy, Rules, part_of
+from raflora.coordinator.federation.state import Client, MeasuredMemory, Profile
 
 SET_BY_OPERATOR = "set by the operator"
 _LOWERED = SET_BY_OPERATOR + ", then lowered to {} when it declared no more; `raflora set-rank` raises it again"

@@ -16,8 +16,9 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import Event
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.rounds import Evaluation, Kind, ReplicaRecord, SecureSum, Update
+from raflora.coordinator.federation.rules import Rules
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.state import Profile, Rules
+from raflora.coordinator.federation.state import Profile
 
 # Restricted to plain ASCII, because these appear in metadata, in other systems' file names and in terminals.
 _CLIENT_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")

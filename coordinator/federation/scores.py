@@ -12,7 +12,8 @@ from math import fsum, isclose, isfinite, isnan, nan
 
 from raflora.common.reports.knowledge import Knowledge
 from raflora.coordinator.federation.rounds import Best, Evaluation, Pooled, RoundRecord
-from raflora.coordinator.federation.state import State, StoppingRules
+from raflora.coordinator.federation.rules import StoppingRules
+from raflora.coordinator.federation.state import State
 
 MAX_NAMES = 64  # metric names reported; clients choose the names and can send new ones in every round
 _FAR_WORSE = 1.5  # times a loss

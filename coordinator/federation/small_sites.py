@@ -8,8 +8,9 @@ from raflora.common.recipe.skipping import is_due, rounds_per_update
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.coordinator.federation.ranks import shared_rank
 from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.rules import Rules
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.state import Client, Profile, Rules, State
+from raflora.coordinator.federation.state import Client, Profile, State
 
 
 def blocks_of(profile: Profile, rules: Rules, training: Training) -> int:

@@ -11,13 +11,7 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any, TypeAlias
 
-from raflora.common.errors import (
-    InvalidRequest,
-    StaleRound,
-    StaleSlice,
-    UnknownTask,
-    UpdateConflict,
-)
+from raflora.common.errors import InvalidRequest, StaleRound, StaleSlice, UnknownTask, UpdateConflict
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import (
     AdapterPublished,
@@ -30,8 +24,8 @@ from raflora.coordinator.federation.events import (
     TaskClaimed,
     TaskFailed,
     UpdateAccepted,
-    evolve,
 )
+from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.gains import GainReported, check_gain
 from raflora.coordinator.federation.head import DECLINED, Head
 from raflora.coordinator.federation.leaving import ClientLost

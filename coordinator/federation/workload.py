@@ -8,9 +8,10 @@ from statistics import median_low
 
 from raflora.common.recipe.round_plan import MAX_ROUNDS, RoundPlan, SiteWork, Workload, blocks_per_part
 from raflora.coordinator.federation.rounds import Kind, OpenRound, RoundRecord
+from raflora.coordinator.federation.rules import Rules
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.small_sites import blocks_of, may_skip, rounds_covered
-from raflora.coordinator.federation.state import Client, Rules, State
+from raflora.coordinator.federation.state import Client, State
 
 _MEASURED_ROUNDS = 5
 

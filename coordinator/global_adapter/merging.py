@@ -41,12 +41,7 @@ from raflora.common.system.threads import in_threads, num_threads
 from raflora.coordinator.aggregation.clipping import ChangeRule, MuonReach
 from raflora.coordinator.aggregation.merge import AggregationResult, MapFunction
 from raflora.coordinator.aggregation.report import RoundReport
-from raflora.coordinator.aggregation.round import (
-    AggregationInput,
-    AggregationJob,
-    initialize_pool,
-    merge_of,
-)
+from raflora.coordinator.aggregation.round import AggregationInput, AggregationJob, initialize_pool, merge_of
 from raflora.coordinator.federation.requests import DIVERGED
 from raflora.coordinator.federation.rounds import ReplicaRecord, RoundRecord
 from raflora.coordinator.federation.state import State

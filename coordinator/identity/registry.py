@@ -31,7 +31,7 @@ from raflora.common.system.durable import shortage_of, sweep_parts, write_durabl
 from raflora.common.system.failpoints import reach
 from raflora.common.system.file_stamp import NO_FILE, FileStamp, file_stamp_of
 from raflora.common.text.timestamps import DAY_SECONDS
-from raflora.coordinator.config import MAX_CERTIFICATE_DAYS
+from raflora.coordinator.server_config import MAX_CERTIFICATE_DAYS
 
 MAX_WORKERS = 10_000  # per token
 MAX_REVOKED_KEYS = 2 * MAX_WORKERS  # the most recently revoked keys that are remembered per site

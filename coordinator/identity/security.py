@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from raflora.common.errors import ConfigError
 from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.common.transport.channel import Tls, is_loopback
-from raflora.coordinator.config import IdentityConfig, ServerConfig, TlsConfig
 from raflora.coordinator.identity.authority import load_authority
 from raflora.coordinator.identity.gate import Gate
 from raflora.coordinator.identity.issuer import Issuer
 from raflora.coordinator.identity.registry import Registry
 from raflora.coordinator.identity.server_certificates import CertificateSource, IssuedCertificates, WatchedCertificates
+from raflora.coordinator.server_config import IdentityConfig, ServerConfig, TlsConfig
 
 _PRIVATE_FOLDER = 0o077  # the group and other permission bits, which must be clear
 

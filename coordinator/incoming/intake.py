@@ -16,13 +16,7 @@ from weakref import WeakValueDictionary
 
 import structlog
 
-from raflora.common.errors import (
-    CorruptTransfer,
-    InspectionFailed,
-    InvalidRequest,
-    TooBusy,
-    UnknownBlob,
-)
+from raflora.common.errors import CorruptTransfer, InspectionFailed, InvalidRequest, TooBusy, UnknownBlob
 from raflora.common.system.cores import usable_cores
 from raflora.common.system.failpoints import reach
 from raflora.common.telemetry.metric_names import SHARES
@@ -34,13 +28,9 @@ from raflora.coordinator.federation.state import Client, check_lease_holds
 from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.incoming.inspectors import InspectionLimits, Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger
-from raflora.coordinator.incoming.updates import (
-    ExpectedUpdates,
-    expected_statistics,
-    expected_updates,
-)
+from raflora.coordinator.incoming.updates import ExpectedUpdates, expected_statistics, expected_updates
 from raflora.coordinator.initialization import CoordinatorContext
-from raflora.coordinator.manifest import counts_facts
+from raflora.coordinator.settings_rules import counts_facts
 from raflora.coordinator.stores.object_store.delivery import Delivery
 from raflora.coordinator.stores.uploads import ChunkReceiver, Upload
 

@@ -16,8 +16,8 @@ import structlog
 from raflora.common.errors import InvalidRequest, NormTooLarge, QuotaExceeded, RafloraError, TooManyExamples
 from raflora.common.lora.adapter import AdapterSpec, count_parameters
 from raflora.common.text.timestamps import DAY_SECONDS
-from raflora.coordinator.config import LimitsConfig
 from raflora.coordinator.federation.state import State
+from raflora.coordinator.server_config import LimitsConfig
 
 _BYTES_PER_NUMBER = 4  # the global adapter is float32, regardless of the wire dtype
 

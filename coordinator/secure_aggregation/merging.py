@@ -9,11 +9,7 @@ from raflora.common.privacy.queries import gradient_size
 from raflora.common.secure_aggregation.messages import read_revealed_shares
 from raflora.common.secure_aggregation.wide_sum import from_wide_words
 from raflora.coordinator.aggregation.merge import AggregationResult, RoundMerge
-from raflora.coordinator.aggregation.secure_aggregation import (
-    MaskedInputs,
-    mean_change,
-    wide_total,
-)
+from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, mean_change, wide_total
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.federation.step import Aggregate

@@ -9,8 +9,9 @@ from raflora.common.tasks import SEQ2SEQ
 from raflora.common.text.formatting import plain
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, is_older, software_version
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.manifest import WarmStart, sums_reports, trained_parts_of, uses_adapter_muon
+from raflora.coordinator.manifest import WarmStart, trained_parts_of, uses_adapter_muon
 from raflora.coordinator.migrate import OLDEST_WORKER
+from raflora.coordinator.settings_rules import sums_reports
 from raflora.v1 import federation_pb2 as pb
 
 _MAX_VERSION_CHARS = 50

@@ -1,7 +1,6 @@
 """FederationService: the RPCs that workers call.
 
-Each method decodes a request, calls the coordinator service and encodes the response. The conversions for the steps
-of secure aggregation are also here.
+Each method decodes a request, calls the coordinator service and encodes the response.
 """
 
 import asyncio
@@ -9,54 +8,48 @@ import math
 import re
 from collections.abc import AsyncIterator
 from contextlib import aclosing
-from dataclasses import asdict, fields, replace
+from dataclasses import asdict, fields
 from functools import partial
 from typing import Any, TypeAlias
 
 import grpc.aio
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.lora.adapter import MAX_AXES, MAX_TENSORS, AdapterSpec, ModuleShape, TensorShape
-from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.modes import Protection
 from raflora.common.reports.counts import class_names
 from raflora.common.reports.data_summary import DataSummary, check_summary, summary_from
-from raflora.common.reports.preprocessing import Preprocessing, check_preprocessing, preprocessing_from
-from raflora.common.reports.protection import MAX_GROUP_BY_CHARS
-from raflora.common.reports.quantities import checked_sums
 from raflora.common.reports.retention import Retention
 from raflora.common.reports.sums import ANSWER_SCORES
-from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
 from raflora.common.telemetry.metric_names import FURTHER_GAIN_FIGURES
 from raflora.common.text.formatting import plain
 from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import CHUNK_BYTES
-from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.federation.claims import UNITS, PrivacyClaim
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.pooling import max_count_bytes
-from raflora.coordinator.federation.requests import (
-    AnswerStep,
-    Outcome,
-    ReportGain,
-    ReportRetention,
-    SubmitEvaluation,
-    SubmitUpdate,
-)
-from raflora.coordinator.federation.rounds import Evaluation, Kind, PartialSteps, Update
-from raflora.coordinator.federation.state import MeasuredMemory, Phase, Profile
+from raflora.coordinator.federation.requests import Outcome, ReportGain, ReportRetention, SubmitEvaluation, SubmitUpdate
+from raflora.coordinator.federation.rounds import Kind, PartialSteps, Update
+from raflora.coordinator.federation.state import Phase, Profile
 from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.identity.caller import current_caller, own_client_id, own_enrol_key
-from raflora.coordinator.incoming.class_counts import with_counts
-from raflora.coordinator.incoming.intake import MAX_METRICS
-from raflora.coordinator.manifest import passes_of
 from raflora.coordinator.membership.preprocessing_check import differing_settings
-from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
 from raflora.coordinator.servicers.compatibility import check_handshake, check_join, check_release
-from raflora.coordinator.servicers.handshake import handshake_response, wanted_sums
+from raflora.coordinator.servicers.federation_messages import (
+    MAX_WORD_CHARS,
+    answer_of,
+    blob_message,
+    claim_of,
+    evaluation_of,
+    measured_memory_of,
+    message_of,
+    metrics_of,
+    plan_message,
+    preprocessing_in,
+    spec_of,
+)
+from raflora.coordinator.servicers.handshake import handshake_response
 from raflora.coordinator.servicers.streams import DownloadRequest, chunks_of_download, data_of
+from raflora.coordinator.settings_rules import passes_of
 from raflora.coordinator.watching.held_rank import holder_warning
 from raflora.coordinator.watching.private_quality import size_warning
 from raflora.coordinator.watching.summary import result_warning
@@ -68,7 +61,6 @@ _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 _LONGEST_HEARTBEAT_SECONDS = 10.0  # heartbeats carry the progress that people watch
 _MAX_DEVICE_CHARS = 200
 _MAX_DISCARDED = 1000  # rounds listed in a task
-_MAX_WORD_CHARS = 50  # for short strings such as an activity or a version
 _OFFSET = re.compile(r"[0-9]{1,18}")
 _OUTCOMES = {
     Outcome.ACCEPTED: pb.SUBMIT_OUTCOME_ACCEPTED,
@@ -82,20 +74,6 @@ _KINDS = {
     Kind.EVALUATE: pb.TASK_KIND_EVALUATE,
     Kind.STATISTICS: pb.TASK_KIND_STATISTICS,
 }
-_STEPS = {
-    MaskedStep.WORK: pb.MASKED_STEP_WORK,
-    MaskedStep.SHARE: pb.MASKED_STEP_SHARE,
-    MaskedStep.MASK: pb.MASKED_STEP_MASK,
-    MaskedStep.CONFIRM: pb.MASKED_STEP_CONFIRM,
-    MaskedStep.OPEN: pb.MASKED_STEP_OPEN,
-}
-_ANSWERED = {
-    pb.MASKED_STEP_WORK: MaskedStep.WORK,
-    pb.MASKED_STEP_SHARE: MaskedStep.SHARE,
-    pb.MASKED_STEP_CONFIRM: MaskedStep.CONFIRM,
-    pb.MASKED_STEP_OPEN: MaskedStep.OPEN,
-}
-_ANSWERED_IN_EVALUATION = {number: step for step, number in _STEPS.items() if step is not MaskedStep.WORK}
 
 
 class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
@@ -135,24 +113,24 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
 
     async def _join(self, request: pb.JoinRequest) -> pb.JoinResponse:
         check_join(request, self._service.config, self._service.context.warm_start)
-        spec = _spec_of(request.spec)  # before any await, so that oversized requests cannot pile up in memory
+        spec = spec_of(request.spec)  # before any await, so that oversized requests cannot pile up in memory
         profile = Profile(
             max_rank=request.profile.max_rank,
             num_examples=request.profile.num_examples,
             device=plain(request.profile.device, _MAX_DEVICE_CHARS),
             memory_bytes=request.profile.memory_bytes,
             examples_per_second=request.profile.examples_per_second,
-            software_version=plain(request.software_version, _MAX_WORD_CHARS),
-            measured=_measured(request.profile),
+            software_version=plain(request.software_version, MAX_WORD_CHARS),
+            measured=measured_memory_of(request.profile),
             evaluates_only=request.profile.evaluates_only,
             num_eval_examples=request.profile.num_eval_examples,
-            privacy=_claim(request.profile),
+            privacy=claim_of(request.profile),
             sends_statistics=request.profile.sends_statistics,
             scores_answers=request.profile.scores_answers,
             batched_examples=request.profile.batched_examples or None,
             min_round_examples=request.profile.min_round_examples or None,
             data=self._summary_in(request),
-            preprocessing=_preprocessing_in(request),
+            preprocessing=preprocessing_in(request),
         )
         caller = current_caller()
         if caller is not None and caller.is_registered:
@@ -218,7 +196,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         self._service.sessions.hear(request.client_id, request.session, self._service.engine.now)
         reported = request.progress
         loss, waiting = (one if math.isfinite(one) else 0.0 for one in (reported.train_loss, reported.waiting_seconds))
-        activity = plain(reported.activity, _MAX_WORD_CHARS)
+        activity = plain(reported.activity, MAX_WORD_CHARS)
         progress = Progress(
             activity, reported.step, reported.total_steps, loss, max(0.0, waiting), reported.is_advancing
         )
@@ -296,7 +274,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             digest=request.blob.digest,
             size_bytes=request.blob.size_bytes,
             num_examples=request.num_examples,
-            metrics=_metrics_of(request),
+            metrics=metrics_of(request),
             training_seconds=request.training_seconds,
             partial=PartialSteps(request.steps, request.planned_steps) if request.steps else None,
         )
@@ -397,12 +375,12 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             first, request.client_id, num_rounds=state.known_rules.num_rounds, head=state.head, training=state.training
         )
         return pb.Result(
-            adapter=_reference(await context.slices.to_keep(digest, rank)),
-            remainder=None if remainder is None else _reference(remainder),
+            adapter=blob_message(await context.slices.to_keep(digest, rank)),
+            remainder=None if remainder is None else blob_message(remainder),
             lora_rank=rank,
             scaling=context.known_manifest.scaling(rank),
             round=number,
-            plan=_plan_message(plan),
+            plan=plan_message(plan),
             evaluation=self._evaluation(),
         )
 
@@ -419,9 +397,9 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         """Add the reference of DPO, replay or a scoring: the initial adapter, as a client of this rank has it."""
         if digest := self._service.context.reference_digest:
             slices = self._service.context.slices
-            task.reference.CopyFrom(_reference(await slices.slice_of(digest, task.lora_rank)))
+            task.reference.CopyFrom(blob_message(await slices.slice_of(digest, task.lora_rank)))
             if remainder := await slices.remainder_of(digest, task.lora_rank, takes_configured=takes_configured):
-                task.reference_remainder.CopyFrom(_reference(remainder))
+                task.reference_remainder.CopyFrom(blob_message(remainder))
 
     def _summary_in(self, request: pb.JoinRequest) -> DataSummary | None:
         """Return the request's data summary, if any. Raises InvalidRequest if it does not fit the federation."""
@@ -464,9 +442,9 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             lease_token=task.lease_token,
             lora_rank=task.rank,
             scaling=task.scaling,
-            adapter=_reference(task.slice),
-            remainder=None if task.remainder is None else _reference(task.remainder),
-            plan=_plan_message(task.plan),
+            adapter=blob_message(task.slice),
+            remainder=None if task.remainder is None else blob_message(task.remainder),
+            plan=plan_message(task.plan),
             evaluation=self._evaluation(task.quantity),
             deadline_seconds=task.deadline_seconds,
             time_limit_seconds=task.time_limit_seconds,
@@ -484,89 +462,6 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         )
 
 
-def _plan_message(plan: TrainingPlan) -> pb.TrainingPlan:
-    return pb.TrainingPlan(**{name.lower(): value for name, value in asdict(plan).items()})
-
-
-def evaluation_of(request: pb.SubmitEvaluationRequest, config: CoordinatorConfig) -> Evaluation:
-    """Decode an evaluation. Raises InvalidRequest if its class counts or sums do not fit the federation."""
-    is_noised = config.aggregation.protection is Protection.PRIVATE  # sums then come only in the secure sum
-    sums = checked_sums(
-        {one.name: one.values for one in request.sums}, request.num_examples, () if is_noised else wanted_sums(config)
-    )
-    evaluation = Evaluation(request.num_examples, _metrics_of(request))
-    evaluation = with_counts(evaluation, request.class_counts, request.counts_status, config)
-    return replace(evaluation, sums=sums, test_version=request.test_version or None)
-
-
-def message_of(task: MaskedTask) -> pb.MaskedTask:
-    """Encode a client's task for a step of secure aggregation."""
-    return pb.MaskedTask(
-        step=_STEPS[task.step],
-        min_organisations=task.min_organisations,
-        offers_confirmation=task.offers_confirmation,
-        offers_wide_cores=task.offers_wide_cores,
-        members=[
-            pb.MaskedMember(
-                client_id=member.client_id,
-                lora_rank=member.rank,
-                keys=member.offer,
-                sealed=member.sealed,
-                has_arrived=member.has_arrived,
-                confirmation=member.confirmation,
-            )
-            for member in task.relayed_messages
-        ],
-    )
-
-
-def answer_of(request: pb.AnswerStepRequest) -> AnswerStep:
-    """Decode the answer to a step, without reading its content. Raises InvalidRequest if the step takes no answer."""
-    steps = _ANSWERED_IN_EVALUATION if request.of_evaluation else _ANSWERED
-    if request.step not in steps:
-        raise InvalidRequest(f"client {request.client_id[:80]!r}: step {request.step} does not take an answer")
-    return AnswerStep(
-        client_id=request.client_id,
-        lease_token=request.lease_token,
-        number=request.round,
-        attempt=request.attempt,
-        step=steps[request.step],
-        digest="",
-        of_evaluation=request.of_evaluation,
-    )
-
-
-def _reference(blob: BlobReference) -> pb.BlobReference:
-    return pb.BlobReference(digest=blob.digest, size_bytes=blob.size_bytes)
-
-
-def _claim(profile: pb.RankProfile) -> PrivacyClaim | None:
-    """Return the profile's privacy claim, if any. Raises InvalidRequest if epsilon or delta is out of range."""
-    if not profile.HasField("privacy"):
-        return None
-    claim = profile.privacy
-    if not (0 < claim.epsilon < math.inf and 0 < claim.delta < 1):
-        raise InvalidRequest(
-            f"profile.privacy: epsilon {claim.epsilon:g} and delta {claim.delta:g}; expected a finite epsilon above 0 "
-            "and a delta between 0 and 1"
-        )
-    unit = claim.unit if claim.unit in UNITS else ""
-    group_by = plain(claim.group_by, MAX_GROUP_BY_CHARS) if unit in ("person", "group") else ""
-    return PrivacyClaim(claim.epsilon, claim.delta, claim.shares_noise, unit, group_by)
-
-
-def _measured(profile: pb.RankProfile) -> MeasuredMemory | None:
-    if not profile.HasField("measured"):
-        return None
-    measured = profile.measured
-    return MeasuredMemory(
-        base_bytes=measured.base_bytes,
-        bytes_per_rank=measured.bytes_per_rank,
-        micro_batch=measured.micro_batch,
-        quantization=plain(measured.quantization, _MAX_WORD_CHARS),
-    )
-
-
 def _metadata_of(context: _Context) -> dict[str, str]:
     """Return the call's metadata. Raises InvalidRequest for a repeated raflora key, whose value would be ambiguous."""
     metadata: dict[str, str] = {}
@@ -581,30 +476,3 @@ def _offset_in(text: str) -> int:
     if not _OFFSET.fullmatch(text):
         raise ValueError(f"offset {text[:40]!r}")
     return int(text)
-
-
-def _metrics_of(request: pb.SubmitUpdateRequest | pb.SubmitEvaluationRequest) -> dict[str, float]:
-    if len(request.metrics) > MAX_METRICS:  # check before copying them
-        raise InvalidRequest(f"{len(request.metrics)} metrics; at most {MAX_METRICS} are accepted")
-    return dict(request.metrics)
-
-
-def _spec_of(message: pb.AdapterSpec) -> AdapterSpec:
-    entries = len(message.modules) + len(message.tensors)
-    axes = max((len(t.shape) for t in message.tensors), default=0)
-    if entries > MAX_TENSORS or axes > MAX_AXES:  # check before converting them
-        raise InvalidRequest(
-            f"adapter spec: {entries} entries of up to {axes} axes; at most {MAX_TENSORS} of {MAX_AXES} are accepted"
-        )
-    return AdapterSpec(
-        tuple(ModuleShape(m.name, m.out_features, m.in_features) for m in message.modules),
-        tuple(TensorShape(t.name, tuple(t.shape)) for t in message.tensors),
-    )
-
-
-def _preprocessing_in(request: pb.JoinRequest) -> Preprocessing | None:
-    if not request.HasField("preprocessing"):
-        return None
-    found = preprocessing_from(request.preprocessing)
-    check_preprocessing(found)
-    return found

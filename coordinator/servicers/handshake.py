@@ -25,7 +25,8 @@ from raflora.common.tasks import CAUSAL_LM, task_spec
 from raflora.common.text import disclosure
 from raflora.common.version import PROTOCOL, software_version
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.manifest import counts_facts, scores_answers, sums_reports, trained_parts_of, uses_adapter_muon
+from raflora.coordinator.manifest import trained_parts_of, uses_adapter_muon
+from raflora.coordinator.settings_rules import counts_facts, scores_answers, sums_reports
 from raflora.v1 import federation_pb2 as pb
 
 

@@ -15,8 +15,9 @@ from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.provenance import site_claims
 from raflora.coordinator.federation.ranks import rare_rank_reason
 from raflora.coordinator.federation.rounds import Assignment, Best, Contribution, Evaluation, Kind, RoundRecord
+from raflora.coordinator.federation.rules import StoppingRules
 from raflora.coordinator.federation.scores import Score, counted_examples, scores_of
-from raflora.coordinator.federation.state import Client, Phase, State, StoppingRules
+from raflora.coordinator.federation.state import Client, Phase, State
 from raflora.coordinator.global_adapter.merging import report_from_json, train_loss_of
 from raflora.coordinator.manifest import Manifest, num_rounds_of
 from raflora.coordinator.membership.preprocessing_check import differing_settings

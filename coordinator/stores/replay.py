@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from raflora.coordinator.federation.events import evolve
+from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.migrate import may_lack_claims
 from raflora.coordinator.stores.event_codec import event_of, state_of

@@ -16,14 +16,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from raflora.common.errors import (
-    CorruptStore,
-    CorruptTransfer,
-    InvalidRequest,
-    UnknownBlob,
-    UploadTakenOver,
-    WrongSize,
-)
+from raflora.common.errors import CorruptStore, CorruptTransfer, InvalidRequest, UnknownBlob, UploadTakenOver, WrongSize
 from raflora.common.system.digests import digest_of_file
 from raflora.common.system.durable import sync
 from raflora.common.system.failpoints import reach

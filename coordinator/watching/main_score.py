@@ -10,14 +10,7 @@ from functools import lru_cache
 from math import exp, hypot, isnan, sqrt
 from typing import Any
 
-from raflora.common.reports.answer_scores import (
-    EXACT_MATCH,
-    ROUGE_L,
-    STOPPED,
-    VALID_JSON,
-    AnswerScore,
-    headline_metric,
-)
+from raflora.common.reports.answer_scores import EXACT_MATCH, ROUGE_L, STOPPED, VALID_JSON, AnswerScore, headline_metric
 from raflora.common.reports.combined_metrics import TARGET_SD
 from raflora.common.reports.quantities import LOSS_SPREAD
 from raflora.common.reports.report import Estimate, beats_baseline, wilson
@@ -26,8 +19,9 @@ from raflora.common.tasks import task_spec
 from raflora.common.telemetry.metric_names import BASELINES, CHANCE, FREE_TEXTS, HIGH, LOSS, LOW, SCORES, SHARES
 from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import RoundRecord, Scoring
+from raflora.coordinator.federation.rules import StoppingRules
 from raflora.coordinator.federation.scores import changed_sites, counted_examples, counted_value, sites_in_score
-from raflora.coordinator.federation.state import State, StoppingRules
+from raflora.coordinator.federation.state import State
 from raflora.coordinator.migrate import stored_scores
 
 PERCENTAGES = SHARES | {"balanced_accuracy", "macro_f1", "micro_f1", "preference_accuracy", "wer"}

@@ -14,12 +14,7 @@ from raflora.common.reports.protection import unit_in_words
 from raflora.common.reports.retention import GLOBAL_ADAPTER, Retention
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.tasks import task_spec
-from raflora.common.text.disclosure import (
-    ROUNDS_OF_TWO,
-    SHARED_NOISE,
-    warn_of_listed_words,
-    warn_of_repeating,
-)
+from raflora.common.text.disclosure import ROUNDS_OF_TWO, SHARED_NOISE, warn_of_listed_words, warn_of_repeating
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.claims import weakest
 from raflora.coordinator.federation.explain import has_paused_for_divergence

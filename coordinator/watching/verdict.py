@@ -17,6 +17,7 @@ from raflora.coordinator.federation.explain import has_paused_for_divergence
 from raflora.coordinator.federation.learning import improvement_is_known, unfinished_learning
 from raflora.coordinator.federation.provenance import site_claims
 from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.rules import StoppingRules
 from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.scores import (
     are_comparable,
@@ -25,7 +26,7 @@ from raflora.coordinator.federation.scores import (
     rules_in_force,
     sites_in_score,
 )
-from raflora.coordinator.federation.state import RECENT_ROUNDS, State, StoppingRules
+from raflora.coordinator.federation.state import RECENT_ROUNDS, State
 from raflora.coordinator.global_adapter.merging import train_loss_of
 from raflora.coordinator.watching.known_facts import counted_round, knowledge_in
 from raflora.coordinator.watching.main_score import answer_scores, score_in

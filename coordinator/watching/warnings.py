@@ -15,8 +15,9 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.explain import has_paused_for_divergence
 from raflora.coordinator.federation.ranks import shared_rank
 from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.rules import RankPolicy
 from raflora.coordinator.federation.scores import reason_not_counted, rules_in_force
-from raflora.coordinator.federation.state import Client, Phase, RankPolicy, State
+from raflora.coordinator.federation.state import Client, Phase, State
 from raflora.coordinator.global_adapter.merging import report_from_json, train_loss_of
 from raflora.coordinator.moments_and_sketches.moment_warnings import missing_moment_warnings
 from raflora.coordinator.watching.model_quality import NO_BETTER, baseline_warning

@@ -29,8 +29,8 @@ from raflora.coordinator.federation.requests import (
 from raflora.coordinator.federation.rounds import Evaluation, OpenRound
 from raflora.coordinator.federation.step import SumStatistics, pending
 from raflora.coordinator.global_adapter.head_exchange import NoHead, publication, solve_head, summed
-from raflora.coordinator.manifest import counts_facts
 from raflora.coordinator.moments_and_sketches.data_bases import mean_sketch, unmasked_sketch, with_bases
+from raflora.coordinator.settings_rules import counts_facts
 from raflora.simulation.clients.local_work import (
     EvaluationSet,
     SketchTask,

@@ -51,7 +51,7 @@ from raflora.coordinator.federation.transitions.deadlines import upload_by
 from raflora.coordinator.global_adapter.merging import change_rule, finish_round
 from raflora.coordinator.global_adapter.noised_sums import after_head_sum, step_of, sum_request
 from raflora.coordinator.global_adapter.server_momentum import momentum_of
-from raflora.coordinator.manifest import counts_facts
+from raflora.coordinator.settings_rules import counts_facts, rules_of
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import (
     BaseChange,
@@ -91,7 +91,7 @@ def initialize_federation(setup: Setup) -> CheckpointUpdate:
     driver = Driver(setup, Checkpoint(State(), 0.0, adapter))
     has_noised_sums = manifest.protection is Protection.PRIVATE  # where one client may stand for a trusted curator
     fewest = manifest.aggregation.min_organisations if manifest.protection is Protection.SECURE else 0
-    rules = replace(manifest.rules, masks_updates=False, min_organisations=fewest)
+    rules = replace(rules_of(manifest), masks_updates=False, min_organisations=fewest)
     driver.ask(Initialize(rules, digest_of(manifest.content), digest_of(encode(adapter))))
     driver.ask(Pause())  # otherwise the first round would invite only the clients that joined first
     for client in setup.population:

@@ -14,7 +14,8 @@ from functools import partial
 from statistics import fmean
 
 from raflora.common.recipe.epoch_parts import examples_in_round, plan_for_site
-from raflora.coordinator.manifest import num_rounds_of, passes_of
+from raflora.coordinator.manifest import num_rounds_of
+from raflora.coordinator.settings_rules import passes_of
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, ParallelWork
 from raflora.simulation.data.population import SimulatedClient, pooled_client

@@ -17,7 +17,7 @@ from raflora.common.recipe.epoch_parts import examples_in_round, plan_for_site
 from raflora.common.recipe.rules import has_local_pass
 from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.common.tasks import Target, task_spec
-from raflora.coordinator.manifest import counts_facts
+from raflora.coordinator.settings_rules import counts_facts
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import ExampleScores, LocalTask, StatisticsTask, StatisticsWork
 from raflora.simulation.data.population import SimulatedClient

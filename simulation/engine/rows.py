@@ -12,7 +12,8 @@ from raflora.common.reports.calibration import TEMPERATURES, best_temperature
 from raflora.coordinator.aggregation.forecast import forecast_collapse
 from raflora.coordinator.aggregation.report import RoundReport
 from raflora.coordinator.federation.rounds import RoundRecord
-from raflora.coordinator.federation.state import Phase, State, part_of
+from raflora.coordinator.federation.rules import part_of
+from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation
 from raflora.simulation.data.population import SimulatedClient

@@ -21,7 +21,7 @@ from raflora.common.errors import ConfigError, CorruptStore, StateInUse, Unknown
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import Layout, decode, digest_of, encode
 from raflora.common.system.durable import write_durably
-from raflora.coordinator.federation.events import evolve
+from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import FileBlobs

@@ -30,7 +30,7 @@ from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.experiment import PrivacySection
 from raflora.worker.agent.privacy.budget import sum_delta, sum_noise
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining, QuantizedUpdate, has_trained_cores
-from raflora.worker.config import PrivacyPolicy
+from raflora.worker.policy_config import PrivacyPolicy
 
 Trained = tuple[LocalTask, Adapter]  # with the update as the client stores it
 

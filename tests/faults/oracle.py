@@ -24,8 +24,8 @@ from raflora.coordinator.federation.events import (
     StepAnswered,
     TaskFailed,
     UpdateAccepted,
-    evolve,
 )
+from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.rounds import Contribution, RoundRecord
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.transitions.due import due

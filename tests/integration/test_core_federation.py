@@ -35,7 +35,7 @@ from raflora.v1 import federation_pb2 as pb
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.messages import Outcome, Task
 from raflora.worker.agent.run import work
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 pytestmark = pytest.mark.search
 

@@ -19,14 +19,8 @@ from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import status_pb2
 from raflora.worker.agent.privacy.ledger import trainings_in
 from raflora.worker.agent.run import work
-from raflora.worker.config import (
-    CoordinatorAddress,
-    DataConfig,
-    ModelConfig,
-    PrivacyPolicy,
-    SitePolicy,
-    WorkerConfig,
-)
+from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.trainer.model.adapter import load_model, write_adapter
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]

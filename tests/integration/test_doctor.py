@@ -28,7 +28,7 @@ from raflora.common.transport.channel import Pem, Tls
 from raflora.common.version import software_version
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.servicers.interceptor import refusals
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 pytestmark = pytest.mark.search
 

@@ -18,7 +18,7 @@ from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import status_pb2
 from raflora.worker.agent.privacy.ledger import LedgerDamaged, trainings_in
 from raflora.worker.agent.run import work
-from raflora.worker.config import PrivacyPolicy, SitePolicy
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 
 pytestmark = pytest.mark.search
 

@@ -32,8 +32,8 @@ from raflora.common.auth.identity import Role, Subject
 from raflora.common.lora.codec import digest_of
 from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.common.transport.channel import Pem, rotating_server_credentials
-from raflora.coordinator.config import ServerConfig
 from raflora.coordinator.identity.security import security_of
+from raflora.coordinator.server_config import ServerConfig
 from raflora.coordinator.servicers.access import AccessInterceptor
 from raflora.coordinator.servicers.interceptor import ErrorInterceptor
 from raflora.v1 import federation_pb2, federation_pb2_grpc, identity_pb2, identity_pb2_grpc, status_pb2, status_pb2_grpc

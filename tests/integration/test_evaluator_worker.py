@@ -20,7 +20,8 @@ from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.run import work
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
-from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig
+from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.policy_config import SitePolicy
 from raflora.worker.trainer_protocol import Evaluate, EvaluationPlan, Load, Loaded, Train
 
 pytestmark = pytest.mark.search

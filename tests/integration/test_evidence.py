@@ -24,7 +24,8 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.privacy.spending import check_budget_is_kept
 from raflora.worker.agent.run import work
-from raflora.worker.config import SitePolicy, WorkerConfig
+from raflora.worker.config import WorkerConfig
+from raflora.worker.policy_config import SitePolicy
 from raflora.worker.site_state import egress
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
 

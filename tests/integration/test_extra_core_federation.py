@@ -24,7 +24,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.agent.messages import Outcome, Task
 from raflora.worker.agent.transport.wire_messages import task_of
-from raflora.worker.config import PrivacyPolicy, SitePolicy
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 
 RANK = 8
 RANKS = {"ada": 2, "bob": 4}

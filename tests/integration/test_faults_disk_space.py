@@ -10,7 +10,7 @@ from faults.small_disk import small_disk
 
 from raflora.common.errors import TooBusy
 from raflora.common.lora.codec import digest_of
-from raflora.coordinator.federation.state import Rules
+from raflora.coordinator.federation.rules import Rules
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.worker.agent.messages import Outcome, Task
 

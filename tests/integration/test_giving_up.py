@@ -14,7 +14,8 @@ from raflora.v1 import federation_pb2_grpc, status_pb2
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.run import work
 from raflora.worker.agent.supervision.process import TaskFailed
-from raflora.worker.config import CoordinatorAddress, SitePolicy
+from raflora.worker.config import CoordinatorAddress
+from raflora.worker.policy_config import SitePolicy
 
 LOG = "see the worker's log for details"
 DOCTOR = "`raflora doctor` at that site finds most causes"

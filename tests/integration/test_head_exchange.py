@@ -38,7 +38,7 @@ from raflora.v1 import federation_pb2 as pb
 from raflora.worker.agent.messages import JoinDetails, Outcome, RankProfile, Task, TaskKind
 from raflora.worker.agent.privacy.report import report_on
 from raflora.worker.agent.run import work
-from raflora.worker.config import PrivacyPolicy, SitePolicy
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.site_state import egress
 
 pytestmark = pytest.mark.search

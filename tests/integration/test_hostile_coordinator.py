@@ -22,7 +22,7 @@ from raflora.common.lora.codec import Layout
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.messages import MAX_TEXT_CHARACTERS
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 pytestmark = pytest.mark.search
 

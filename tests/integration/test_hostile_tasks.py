@@ -21,7 +21,7 @@ from raflora.common.lora.codec import Layout
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.agent.guard.validation import MAX_WARMUP_STEPS
 from raflora.worker.agent.transport.downloads import KEPT_SLICES
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 pytestmark = pytest.mark.search
 

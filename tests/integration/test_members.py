@@ -29,7 +29,7 @@ from raflora.common.errors import InvalidRequest, QuotaExceeded, TooBusy
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.codec import Layout, decode, digest_of, encode
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.federation.events import evolve
+from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.state import REVOKED, State
 from raflora.coordinator.membership import revocation
 from raflora.coordinator.membership.rate_limit import BURST

@@ -20,7 +20,8 @@ from raflora.worker.agent.personalization import history
 from raflora.worker.agent.personalization.class_prior import MAX_SHIFT
 from raflora.worker.agent.personalization.on_demand import request_personalization
 from raflora.worker.agent.run import work
-from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig
+from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.policy_config import SitePolicy
 from raflora.worker.site_state.egress import read_entries
 
 pytestmark = pytest.mark.search

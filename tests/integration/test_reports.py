@@ -14,7 +14,7 @@ from raflora.common.reports.counts import encode_counts
 from raflora.common.reports.data_summary import WITHHELD, DataSummary
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.federation.events import evolve
+from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.event_codec import event_of, snapshot_of, state_of
 from raflora.v1 import admin_pb2

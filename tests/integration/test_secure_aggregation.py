@@ -33,7 +33,7 @@ from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.privacy.report import report_on
 from raflora.worker.agent.run import work
 from raflora.worker.agent.secure_aggregation import record
-from raflora.worker.config import PrivacyPolicy, SitePolicy
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 
 pytestmark = pytest.mark.search
 

@@ -17,7 +17,7 @@ from raflora.common.secure_aggregation.messages import Offer, read_offer
 from raflora.common.secure_aggregation.roster import Attempt
 from raflora.common.secure_aggregation.signatures import member_of, sign_offer, signer_of
 from raflora.worker.agent.auth.certificates import identity_in
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 pytestmark = pytest.mark.search
 

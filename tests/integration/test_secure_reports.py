@@ -29,7 +29,7 @@ from raflora.coordinator.watching.warnings import evaluation_warnings
 from raflora.worker.adapter_files.peft_format import read_peft_folder
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.secure_aggregation.report_participant import ReportParticipant
-from raflora.worker.config import PrivacyPolicy, SitePolicy
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.site_state import egress
 
 pytestmark = pytest.mark.search

@@ -21,7 +21,7 @@ from raflora.common.settings import load_settings
 from raflora.common.system import failpoints
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import admin_pb2, status_pb2
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 pytestmark = pytest.mark.search
 

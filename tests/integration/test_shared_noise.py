@@ -16,7 +16,7 @@ from raflora.common.errors import ConfigError
 from raflora.v1 import status_pb2
 from raflora.worker.agent.privacy.ledger import trainings_in
 from raflora.worker.agent.run import work
-from raflora.worker.config import PrivacyPolicy, SitePolicy
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.site_state import egress
 
 pytestmark = pytest.mark.search

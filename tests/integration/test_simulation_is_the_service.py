@@ -14,10 +14,11 @@ from numpy_site import CONTENTS, run_plan
 from tiny_models import SIDES, VIT_ORDER, save_vit, side_images
 
 from raflora.cli.setup.spec import spec_json
-from raflora.coordinator.config import BaseModelConfig, CoordinatorConfig, ServerConfig
+from raflora.coordinator.config import BaseModelConfig, CoordinatorConfig
 from raflora.coordinator.federation.events import AdapterPublished, FederationFounded, RoundOpened
 from raflora.coordinator.global_adapter.merging import report_from_json
 from raflora.coordinator.manifest import Manifest, transfers_changes
+from raflora.coordinator.server_config import ServerConfig
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal

@@ -14,7 +14,7 @@ from raflora.common.telemetry.trackers import TrackingConfig
 from raflora.v1 import status_pb2
 from raflora.worker.agent.messages import Evaluation, TaskKind
 from raflora.worker.agent.run import work as run_worker
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 pytestmark = pytest.mark.search
 

@@ -28,7 +28,7 @@ from raflora.coordinator.manifest import Manifest
 from raflora.worker.adapter_files.peft_format import WEIGHTS_FILE, write_peft_folder
 from raflora.worker.agent.guard import policy
 from raflora.worker.agent.guard.policy import PolicyRefused
-from raflora.worker.config import PrivacyPolicy, SitePolicy
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 
 TOKENS = torch.tensor([[3, 4, 5, 6, 7], [8, 9, 2, 3, 3]])
 LABELS = ",".join(MOODS)

@@ -17,7 +17,7 @@ from raflora.common.lora.codec import encode
 from raflora.common.lora.remainder import RemainderLayout, decode_remainder, quantize_adapter
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.agent.messages import Blob, Task
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 WHOLE = initial_adapter(tiny_trainer.SPEC, RANK, seed=7)
 SLICE = encode(slice_adapter(WHOLE, 2, scaling=1.0))

@@ -20,7 +20,8 @@ from raflora.v1 import federation_pb2 as pb
 from raflora.worker.agent.auth.identity import is_alive
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
-from raflora.worker.config import CoordinatorAddress, SitePolicy, TlsConfig
+from raflora.worker.config import CoordinatorAddress, TlsConfig
+from raflora.worker.policy_config import SitePolicy
 
 
 @pytest.fixture

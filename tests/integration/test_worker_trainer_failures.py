@@ -15,7 +15,7 @@ from worker_site import Site, scripted_site, train
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.agent.supervision import supervisor
 from raflora.worker.agent.supervision.process import TaskFailed
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 pytestmark = pytest.mark.search
 

@@ -11,7 +11,8 @@ from trainer_fork_server import with_torch
 from raflora.coordinator.defaults import default_settings
 from raflora.worker.agent.privacy.ledger import interrupted_training, trainings_in
 from raflora.worker.agent.run import work
-from raflora.worker.config import CoordinatorAddress, PrivacyPolicy, SitePolicy
+from raflora.worker.config import CoordinatorAddress
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 

@@ -19,7 +19,8 @@ from summary_properties import check_figures_have_sources, check_verdict_stays
 from raflora.common.errors import TooBusy
 from raflora.common.reports.answer_scores import Grade, GradedRecord, vector_of
 from raflora.common.reports.sums import ANSWER_SCORES
-from raflora.coordinator.federation.events import FederationReopened, FederationStopped, evolve
+from raflora.coordinator.federation.events import FederationReopened, FederationStopped
+from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.explain import explain, explain_no_best
 from raflora.coordinator.federation.requests import (
     ChangeRules,
@@ -32,7 +33,8 @@ from raflora.coordinator.federation.requests import (
     Tick,
 )
 from raflora.coordinator.federation.rounds import Evaluation, Kind
-from raflora.coordinator.federation.state import Phase, Profile, State, StoppingRules
+from raflora.coordinator.federation.rules import StoppingRules
+from raflora.coordinator.federation.state import Phase, Profile, State
 from raflora.coordinator.federation.step import step
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.event_codec import entry_of, event_of

@@ -32,8 +32,8 @@ from raflora.coordinator.federation.events import (
     RoundClosed,
     StepOpened,
     UpdateAccepted,
-    evolve,
 )
+from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.explain import explain
 from raflora.coordinator.federation.requests import (
     AbortRound,
@@ -65,8 +65,9 @@ from raflora.coordinator.federation.requests import (
     Withdraw,
 )
 from raflora.coordinator.federation.rounds import Evaluation, Kind, PartialSteps, SecureSum, Update
+from raflora.coordinator.federation.rules import Recovery, StoppingRules, Timing
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.state import Membership, Phase, Profile, Recovery, State, StoppingRules, Timing
+from raflora.coordinator.federation.state import Membership, Phase, Profile, State
 from raflora.coordinator.federation.step import SumReports, pending, step
 from raflora.coordinator.federation.transitions.due import awaited, due
 from raflora.coordinator.stores.entry import Entry

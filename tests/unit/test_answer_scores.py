@@ -20,7 +20,8 @@ from raflora.common.reports.quantities import ANSWER_SUMS
 from raflora.coordinator.federation.leaving import withdrawn
 from raflora.coordinator.federation.requests import AbortRound, RequestAudit
 from raflora.coordinator.federation.rounds import Evaluation
-from raflora.coordinator.federation.state import Phase, StoppingRules
+from raflora.coordinator.federation.rules import StoppingRules
+from raflora.coordinator.federation.state import Phase
 from raflora.coordinator.servicers.handshake import wanted_sums
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 from raflora.coordinator.watching.summary import result_warning, summary_of

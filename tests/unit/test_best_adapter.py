@@ -16,11 +16,14 @@ from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.requests import Join, Outcome, SubmitEvaluation
 from raflora.coordinator.federation.rounds import Evaluation, Kind, RoundRecord
-from raflora.coordinator.federation.state import Profile, StoppingRules
+from raflora.coordinator.federation.rules import StoppingRules
+from raflora.coordinator.federation.state import Profile
 from raflora.coordinator.global_adapter.publishing import PublishedAdapter
-from raflora.coordinator.manifest import Manifest, check_unchanged
+from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.servicers.status_view import status_of
+from raflora.coordinator.settings_checks import check_unchanged
+from raflora.coordinator.settings_rules import rules_of
 from raflora.coordinator.stores.journal import MemoryJournal
 from raflora.coordinator.watching.warnings import evaluation_warnings, warnings_of
 
@@ -167,7 +170,7 @@ def test_the_stopping_rules_can_change_after_a_restart(tmp_path: Path) -> None:
     manifest, other = (Manifest.of(c, SPEC, "b" * 64) for c in (before, after_restart))
     assert manifest.digest == other.digest
     check_unchanged(Manifest.from_content(manifest.content), after_restart)
-    assert manifest.rules.stopping == StoppingRules("accuracy", tie_metric="eval_loss")
+    assert rules_of(manifest).stopping == StoppingRules("accuracy", tie_metric="eval_loss")
     assert other.rules.stopping == StoppingRules("eval_loss", False, True, 0.1, 3)
 
 
@@ -184,7 +187,7 @@ def test_the_stopping_rules_can_change_after_a_restart(tmp_path: Path) -> None:
 def test_the_stopping_metric_follows_from_the_settings(
     tmp_path: Path, evaluation: dict[str, str], metric: str, is_larger_better: bool
 ) -> None:
-    stopping = Manifest.of(config_of(tmp_path, evaluation=evaluation), SPEC, "b" * 64).rules.stopping
+    stopping = rules_of(Manifest.of(config_of(tmp_path, evaluation=evaluation), SPEC, "b" * 64)).stopping
     assert (stopping.metric, stopping.is_larger_better) == (metric, is_larger_better)
 
 

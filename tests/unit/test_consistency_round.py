@@ -26,7 +26,7 @@ from raflora.worker.agent.privacy.accounting import Steps, compute_epsilon
 from raflora.worker.agent.privacy.budget import sum_noise
 from raflora.worker.agent.secure_aggregation.participant import Participant
 from raflora.worker.agent.secure_aggregation.shared_noise import check_shared_noise
-from raflora.worker.config import PrivacyPolicy, SitePolicy
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 
 TASK = Task(TaskKind.STATISTICS, 0, 1, 1, 1, 1.0, Blob("", 0), TrainingPlan(0.1, 4, 1.0, 1, 0.0, 1.0, 0, 0), "m")
 SHARING = PrivacyPolicy(epsilon=8, shared_noise=True)

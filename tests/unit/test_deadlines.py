@@ -10,12 +10,13 @@ from rounds import ADA, BOB, CEM, EVERYBODY, At, after, claims, evaluates, publi
 from raflora.common.errors import InvalidRequest
 from raflora.common.text.durations import parse_duration
 from raflora.coordinator.adjustments import change_request
-from raflora.coordinator.federation.events import evolve
+from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.leaving import ClientLost
 from raflora.coordinator.federation.requests import ChangeRules, ChangeTraining, Tick
 from raflora.coordinator.federation.rounds import Update
+from raflora.coordinator.federation.rules import Timing
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.state import Phase, Timing
+from raflora.coordinator.federation.state import Phase
 from raflora.coordinator.federation.step import step
 from raflora.coordinator.federation.transitions.deadlines import upload_by
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of

@@ -10,7 +10,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.flop_counter import FlopCounterMode
 
 from raflora.common.errors import InvalidRequest
-from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
+from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.trainer import dry_run
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer.dry_run import DryRunSetup, load_dry_run_setup, longest_example, measure

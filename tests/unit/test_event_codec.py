@@ -5,7 +5,7 @@ from dataclasses import replace
 from pydantic import TypeAdapter
 from rounds import ADA, after, claims, one_round, started, uploads
 
-from raflora.coordinator.federation.events import evolve
+from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.event_codec import entry_of, event_of, snapshot_of, state_of

@@ -45,8 +45,9 @@ from raflora.coordinator.federation.requests import (
     RollBack,
 )
 from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
+from raflora.coordinator.federation.rules import Recovery, StoppingRules
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.state import Phase, PrivacyClaim, Profile, Recovery, State, StoppingRules
+from raflora.coordinator.federation.state import Phase, PrivacyClaim, Profile, State
 from raflora.coordinator.federation.transitions.due import next_deadline
 from raflora.coordinator.watching.verdict import Trend, verdict_of
 

@@ -31,7 +31,8 @@ from raflora.coordinator.federation.events import FederationStopped
 from raflora.coordinator.federation.explain import explain, explain_no_best
 from raflora.coordinator.federation.requests import ChangeRules, Join, Leave, Outcome, Pause, Resume
 from raflora.coordinator.federation.rounds import Evaluation, Kind
-from raflora.coordinator.federation.state import Phase, Profile, RankPolicy, State, StoppingRules
+from raflora.coordinator.federation.rules import RankPolicy, StoppingRules
+from raflora.coordinator.federation.state import Phase, Profile, State
 from raflora.coordinator.federation.transitions.due import due
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.event_codec import entry_of, event_of, snapshot_of, state_of

@@ -23,7 +23,8 @@ from rounds import (
 from raflora.common.errors import Evicted, IdentityConflict, InvalidRequest, TooBusy, UnknownClient, WrongRank
 from raflora.coordinator.federation.ranks import select_cohort
 from raflora.coordinator.federation.requests import Join, Leave, Outcome, SetRank
-from raflora.coordinator.federation.state import Client, Membership, Profile, RankPolicy, State
+from raflora.coordinator.federation.rules import RankPolicy
+from raflora.coordinator.federation.state import Client, Membership, Profile, State
 from raflora.coordinator.federation.transitions.members import member
 from raflora.coordinator.stores.event_codec import snapshot_of
 

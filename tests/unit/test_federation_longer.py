@@ -21,11 +21,13 @@ from rounds import (
     transition,
 )
 
-from raflora.coordinator.federation.events import RulesChanged, evolve
+from raflora.coordinator.federation.events import RulesChanged
+from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.explain import explain
 from raflora.coordinator.federation.requests import ChangeRules, Outcome, Pause, Resume
 from raflora.coordinator.federation.rounds import Kind
-from raflora.coordinator.federation.state import Phase, State, StoppingRules
+from raflora.coordinator.federation.rules import StoppingRules
+from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 
 PATIENT = StoppingRules("accuracy", patience=1)

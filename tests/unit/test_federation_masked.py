@@ -44,8 +44,9 @@ from raflora.coordinator.federation.requests import (
     Withdraw,
 )
 from raflora.coordinator.federation.rounds import Kind
+from raflora.coordinator.federation.rules import Recovery
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.state import Phase, Recovery, State
+from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.step import pending
 
 TRAINING = Training(

@@ -27,8 +27,9 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.explain import explain_no_best
 from raflora.coordinator.federation.requests import AbortRound, Outcome, PublishSums
 from raflora.coordinator.federation.rounds import Evaluation, Kind, SecureSum
+from raflora.coordinator.federation.rules import Recovery, StoppingRules
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.state import Phase, Recovery, State, StoppingRules
+from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.step import SumReports, pending
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 

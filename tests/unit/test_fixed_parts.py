@@ -14,7 +14,7 @@ from raflora.common.reports.vectors import counts_from, counts_vector
 from raflora.worker.agent.messages import Blob, MaskedTask, Task, TaskKind
 from raflora.worker.agent.secure_aggregation.fixed_parts import with_earlier_totals
 from raflora.worker.agent.secure_aggregation.report_participant import GROUPS, ReportParticipant
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 from raflora.worker.trainer_protocol import EvaluationPlan
 
 COUNTS = "class_counts"

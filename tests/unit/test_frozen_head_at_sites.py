@@ -21,7 +21,7 @@ from raflora.worker.agent.guard.policy import PolicyRefused, check_masked_task, 
 from raflora.worker.agent.messages import MaskedTask, Task, TaskKind
 from raflora.worker.agent.secure_aggregation.participant import Participant
 from raflora.worker.agent.transport.wire_messages import task_of
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 TRAINING = task_of(train())
 STATISTICS = replace(TRAINING, kind=TaskKind.STATISTICS)

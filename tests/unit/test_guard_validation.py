@@ -34,7 +34,7 @@ from raflora.worker.agent.messages import (
     TaskKind,
     printable,
 )
-from raflora.worker.config import KNOWN_TASKS
+from raflora.worker.policy_config import KNOWN_TASKS
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LAST_NUMBER, LOSS, MATCHES, METHODS, EvaluationPlan
 
 MODEL = ModelRequest(

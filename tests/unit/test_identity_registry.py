@@ -13,8 +13,8 @@ from raflora.common.auth.identity import Role, Subject
 from raflora.common.errors import BadJoinToken, ConfigError, CorruptStore, IdentityConflict, Revoked
 from raflora.common.system.failpoints import arm
 from raflora.common.text.timestamps import DAY_SECONDS
-from raflora.coordinator.config import MAX_CERTIFICATE_DAYS
 from raflora.coordinator.identity.registry import Person, Registry, Token, organisation_of
+from raflora.coordinator.server_config import MAX_CERTIFICATE_DAYS
 
 
 @pytest.fixture

@@ -21,6 +21,7 @@ from raflora.common.lora.remainder import RemainderLayout
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import LARGE_MODEL, default_settings
 from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.settings_rules import rules_of
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer_protocol import ModelOrder
 
@@ -61,10 +62,10 @@ def test_init_writes_a_rank_that_the_coordinator_accepts(
     if remainder in ("rotated", "coarse"):
         manifest = Manifest.of(settings_of(CoordinatorConfig, tmp_path / "fed/federation.toml"), spec, "")
         own = Layout(spec, 4, WireDtype.BFLOAT16).size_bytes
-        for_sketch = own / manifest.rules.num_rounds
+        for_sketch = own / rules_of(manifest).num_rounds
         assert own + for_sketch + RemainderLayout(spec, 4, rank, remainder).size_bytes < 4 * own
     if remainder == "rotated":
-        sketch = manifest.sketch_layout(4).size_bytes / manifest.rules.num_rounds
+        sketch = manifest.sketch_layout(4).size_bytes / rules_of(manifest).num_rounds
         assert manifest.update_bytes(4, has_moments=True) + sketch < 2.5 * own
     assert read_metadata(str(tmp_path)).per_rank == sum(each.in_features + each.out_features for each in spec.modules)
 

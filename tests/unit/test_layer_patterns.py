@@ -9,7 +9,7 @@ from raflora.worker.agent.guard import policy, validation
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.guard.validation import MAX_LAYER_CHARACTERS, MAX_LAYER_PATTERNS
 from raflora.worker.agent.messages import HandshakeResult, ModelRequest
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 MODEL = ModelRequest(
     base_model="a model",

@@ -10,7 +10,6 @@ from structlog.testing import capture_logs
 from raflora.common.errors import InvalidRequest, NormTooLarge, QuotaExceeded, TooManyExamples
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.text.timestamps import DAY_SECONDS
-from raflora.coordinator.config import LimitsConfig
 from raflora.coordinator.federation.rounds import Contribution, RoundRecord, Update
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.incoming.limits import (
@@ -20,6 +19,7 @@ from raflora.coordinator.incoming.limits import (
     check_adapter_size,
     partition_bounds,
 )
+from raflora.coordinator.server_config import LimitsConfig
 
 A = "a" * 64
 B = "b" * 64

@@ -12,10 +12,11 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import METHODS
-from raflora.coordinator.federation.state import RankPolicy
+from raflora.coordinator.federation.rules import RankPolicy
 from raflora.coordinator.initialization import check_base_model, check_spec
-from raflora.coordinator.manifest import Manifest, check_unchanged, read_spec_file, rules_of
-from raflora.coordinator.settings_checks import check_download
+from raflora.coordinator.manifest import Manifest, read_spec_file
+from raflora.coordinator.settings_checks import check_download, check_unchanged
+from raflora.coordinator.settings_rules import rules_of
 
 
 def manifest_of(folder: Path, **changes: Any) -> Manifest:
@@ -169,7 +170,7 @@ def test_the_layout_cache_is_bounded(tmp_path: Path) -> None:
 def test_the_rules_hold_the_settings_of_the_state_machine(tmp_path: Path) -> None:
     changes = {"ranks__policy": "cycle", "ranks__levels": [2, 4], "rounds__quorum": 2}
     manifest = manifest_of(tmp_path, **changes)
-    rules = manifest.rules
+    rules = rules_of(manifest)
     assert rules == rules_of(config_of(tmp_path, **changes)), "`raflora plan` must use the same rules"
     assert (rules.num_rounds, rules.global_rank, rules.min_clients, rules.quorum) == (2, 8, 3, 2)
     assert (rules.rank_policy, rules.rank_levels) == (RankPolicy.CYCLE, (2, 4))

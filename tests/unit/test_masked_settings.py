@@ -10,6 +10,7 @@ from coordinators import BASE_MODEL, SPEC, config_of
 from masking_sites import masking
 
 from raflora.common.errors import ConfigError
+from raflora.common.secure_aggregation.quantization import limit_of
 from raflora.common.secure_aggregation.roster import Attempt
 from raflora.common.system.digests import Checksum
 from raflora.coordinator.initialization import check_settings
@@ -54,9 +55,9 @@ def test_every_attempt_of_a_secure_aggregation_round_has_a_new_seed(tmp_path: Pa
 
 def test_the_range_of_a_sum_follows_from_learning_rate_and_steps(tmp_path: Path) -> None:
     by_steps = Manifest.of(masking(tmp_path, training__local_steps=7), SPEC, BASE_MODEL)
-    assert by_steps.change_limit(1, 10**6) == 2 * 1.0 * 7
+    assert limit_of(by_steps.learning_rate(1), by_steps.steps(10**6)) == 2 * 1.0 * 7
     by_epochs = Manifest.of(masking(tmp_path, training__local_epochs=0.5, training__batch_size=16), SPEC, BASE_MODEL)
-    assert by_epochs.change_limit(1, 100) == 2 * 1.0 * 4  # half of seven batches
+    assert limit_of(by_epochs.learning_rate(1), by_epochs.steps(100)) == 2 * 1.0 * 4  # half of seven batches
 
 
 # --- The site's record

@@ -15,7 +15,7 @@ from raflora.common.secure_aggregation.signatures import sign_offer
 from raflora.common.transport.channel import MAX_MESSAGE_BYTES
 from raflora.coordinator.federation.ranks import select_cohort
 from raflora.coordinator.secure_aggregation.relay import MaskedTask, RelayedMessage
-from raflora.coordinator.servicers.federation import message_of
+from raflora.coordinator.servicers.federation_messages import message_of
 from raflora.v1 import federation_pb2 as pb
 
 

@@ -23,7 +23,8 @@ from raflora.worker.agent.profiling.measurement import (
     read_probe,
     write_probe,
 )
-from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
+from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.trainer_protocol import Loaded
 
 MIB = 1 << 20

@@ -28,8 +28,9 @@ from raflora.coordinator.defaults import evaluation_settings
 from raflora.coordinator.manifest import WarmStart
 from raflora.worker.adapter_files.model_record import write_origin
 from raflora.worker.agent.personalization import history
-from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
+from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.columns.detection import detect_columns
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.prediction.tally import TermTally
 from raflora.worker.prediction.texts import TextRecords, TextWriter
 from raflora.worker.readers.rows import DataError, Row

@@ -31,8 +31,9 @@ from raflora.worker.agent.messages import Blob, Task, TaskKind
 from raflora.worker.agent.privacy.ledger import FILE, spend, trainings_in
 from raflora.worker.agent.privacy.report import report_on
 from raflora.worker.agent.privacy.spending import NoisedSumBudget
-from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
+from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.site.privacy_units import Units, split_independently
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.readers.rows import DataError, Row
 
 BUDGET = PrivacyPolicy(epsilon=8)

@@ -6,11 +6,11 @@ import pytest
 from coordinators import SPEC, config_of
 from rounds import ADA, BOB, CEM, EVERYBODY, At, after, claims, evaluates, founded, joins, publishes, uploads
 
-from raflora.coordinator.federation.events import evolve
+from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.pooling import EvaluationClosed
 from raflora.coordinator.federation.requests import Tick
 from raflora.coordinator.federation.rounds import Evaluation, PartialSteps, Update
-from raflora.coordinator.federation.state import StoppingRules
+from raflora.coordinator.federation.rules import StoppingRules
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.watching.participation import pace_of, participation_in, record_with_passes
 from raflora.coordinator.watching.participation_words import _passes

@@ -21,7 +21,7 @@ from raflora.cli.planning.dp_forecast import (
     utility_curve_for,
 )
 from raflora.worker.agent.privacy.accounting import noise_for
-from raflora.worker.config import PrivacyPolicy
+from raflora.worker.policy_config import PrivacyPolicy
 
 pytestmark = pytest.mark.search
 

@@ -11,7 +11,7 @@ from raflora.cli.planning.cost import PlanInputs
 from raflora.cli.planning.dp_forecast import rows_in
 from raflora.cli.planning.sums_forecast import Range, forecast_sums
 from raflora.common.lora.adapter import AdapterSpec, TensorShape
-from raflora.worker.config import PrivacyPolicy
+from raflora.worker.policy_config import PrivacyPolicy
 
 RESULTS = Path(__file__).resolve().parents[2] / "docs/results"
 # The sites, their training records, the classes and the head's width. The forecast-* experiments are held out.

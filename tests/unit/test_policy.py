@@ -24,7 +24,8 @@ from raflora.worker.agent.guard.policy import (
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.messages import Blob, MaskedTask, Progress, Task, TaskKind
 from raflora.worker.agent.privacy.disclosure import reported_progress
-from raflora.worker.config import DataConfig, ModelConfig, SitePolicy, WorkerConfig
+from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.policy_config import SitePolicy
 from raflora.worker.site_state.egress import EgressCount, EgressEntry, SentSoFar, record
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, EvaluationPlan
 

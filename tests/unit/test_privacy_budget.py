@@ -23,7 +23,8 @@ from raflora.worker.agent.privacy.disclosure import (
 )
 from raflora.worker.agent.privacy.ledger import FILE, LedgerDamaged, spend, trainings_in
 from raflora.worker.agent.privacy.report import report_on
-from raflora.worker.config import DataConfig, LaunchConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
+from raflora.worker.config import DataConfig, LaunchConfig, ModelConfig, WorkerConfig
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.site_state import egress
 
 POLICY = PrivacyPolicy(epsilon=8.0, delta=1e-4)

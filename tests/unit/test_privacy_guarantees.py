@@ -9,7 +9,8 @@ from itertools import product
 import pytest
 from planned_runs import Run
 
-from raflora.coordinator.federation.events import RoundOpened, TrainingChanged, evolve
+from raflora.coordinator.federation.events import RoundOpened, TrainingChanged
+from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.requests import Join, Pause, Resume
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.schedule import Change

@@ -12,7 +12,8 @@ from raflora.common.errors import InvalidRequest
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.federation.ranks import Grant, grant_rank
 from raflora.coordinator.federation.requests import MAX_MEMORY_BYTES, Join, SetRank
-from raflora.coordinator.federation.state import MeasuredMemory, Profile, RankPolicy, State
+from raflora.coordinator.federation.rules import RankPolicy
+from raflora.coordinator.federation.state import MeasuredMemory, Profile, State
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.event_codec import event_of, snapshot_of, state_of
 from raflora.coordinator.watching.warnings import warnings_of

@@ -25,6 +25,7 @@ from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_ada
 from raflora.coordinator.defaults import default_rounds, default_settings
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.settings_rules import rules_of
 from raflora.simulation.presets import preset_settings
 
 RANK = 8
@@ -76,8 +77,8 @@ def test_recipe_4_has_moments_in_place_of_drift_correction_momentum_and_step_wei
     manifest = language_manifest(tmp_path)
     plan = manifest.plan(1, "ada")
     assert (manifest.recipe_name, plan.recipe_name) == ("4", "3"), "workers of 0.5.0 know only the latter"
-    assert (plan.uses_moments, manifest.rules.has_data_bases) == (True, True)
-    assert (plan.corrects_drift, manifest.rules.has_momentum, manifest.core_steps(800)) == (False, False, 1)
+    assert (plan.uses_moments, rules_of(manifest).has_data_bases) == (True, True)
+    assert (plan.corrects_drift, rules_of(manifest).has_momentum, manifest.core_steps(800)) == (False, False, 1)
     assert (plan.muon_step, longest_step(plan)) == pytest.approx((0.18, 0.48)), "0.5.0 cannot whiten"
 
 
@@ -96,7 +97,7 @@ def test_recipe_5_needs_new_workers_and_has_no_sketch_moments_or_slope(tmp_path)
     manifest = Manifest.from_content(Manifest.of(config_of(tmp_path, **settings), SPEC, "").content)
     plan = manifest.plan(1, "ada")
     assert (plan.recipe_name, plan.uses_adapter_muon, plan.has_parts) == ("5", True, True)
-    assert (manifest.rules.has_data_bases, manifest.adapter.merges_by_moments, plan.muon_step) == (False, False, 0)
+    assert (rules_of(manifest).has_data_bases, manifest.adapter.merges_by_moments, plan.muon_step) == (False, False, 0)
     assert manifest.plan(1, "ada", num_rounds=80).learning_rate == pytest.approx(plan.learning_rate / 2)
     for factors in manifest.slice_of(manifest.first_adapter(), 2).modules.values():
         np.testing.assert_allclose(np.linalg.norm(factors.lora_A, axis=1), 1, rtol=1e-5)
@@ -163,7 +164,7 @@ def test_a_stored_federation_with_moments_keeps_its_steps_and_weights(tmp_path):
 
 def test_turning_off_the_cores_also_turns_off_their_moments_and_bases(tmp_path):
     manifest = language_manifest(tmp_path, adapter__core=False)
-    assert (manifest.spec_with_moments, manifest.rules.exchanges_statistics) == (SPEC, False)
+    assert (manifest.spec_with_moments, rules_of(manifest).exchanges_statistics) == (SPEC, False)
 
 
 @pytest.mark.parametrize("name", ["1 no_such_field=1", "1 muon_ratio=large", "99"])

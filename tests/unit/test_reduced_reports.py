@@ -19,8 +19,8 @@ from raflora.common.reports.data_summary import DataSummary, check_summary, disc
 from raflora.common.reports.report import report_of
 from raflora.coordinator.federation.pooling import pooled_in
 from raflora.coordinator.federation.rounds import Evaluation, RoundRecord
+from raflora.coordinator.federation.rules import StoppingRules
 from raflora.coordinator.federation.scores import best_after
-from raflora.coordinator.federation.state import StoppingRules
 from raflora.coordinator.servicers.reports_view import report_message
 from raflora.coordinator.watching.model_quality import baseline_warning
 from raflora.worker.agent.personalization.selection import Outcomes, is_better_baseline

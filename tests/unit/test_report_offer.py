@@ -16,7 +16,8 @@ from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.agent.guard.counts_release import CountsRelease, counting_for, release_of
 from raflora.worker.agent.guard.report_offer import offered_reports, preprocessing_to_send, summary_to_send
 from raflora.worker.agent.messages import HandshakeResult, ModelRequest
-from raflora.worker.config import SitePolicy, WorkerConfig
+from raflora.worker.config import WorkerConfig
+from raflora.worker.policy_config import SitePolicy
 from raflora.worker.site_state import egress
 
 MODEL = ModelRequest("tiny", "", "sequence-classification", ("a", "b", "c"), ("query",), ("classifier",), 8, 0)

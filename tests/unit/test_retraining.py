@@ -7,8 +7,9 @@ from raflora.common.errors import InvalidRequest
 from raflora.coordinator.federation.provenance import privacy_record
 from raflora.coordinator.federation.requests import Join, Outcome, PublishHead, Retrain, RollBack, Withdraw
 from raflora.coordinator.federation.rounds import Kind
+from raflora.coordinator.federation.rules import Recovery
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.state import Profile, Recovery
+from raflora.coordinator.federation.state import Profile
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 
 TRAINING = Training(1e-3, "linear", 0.1, 0, 1.0, 8)

@@ -15,7 +15,8 @@ from raflora.coordinator.adjustments import change_request
 from raflora.coordinator.federation.requests import ChangeRules, RollBack
 from raflora.coordinator.federation.state import Phase
 from raflora.coordinator.federation.transitions.divergence import recovery
-from raflora.coordinator.manifest import Manifest, rules_of
+from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.settings_rules import rules_of
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 from raflora.coordinator.watching.participation import pace_of, participation_in
 

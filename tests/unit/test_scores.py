@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from raflora.coordinator.federation.rounds import Best, Evaluation, RoundRecord
+from raflora.coordinator.federation.rules import StoppingRules
 from raflora.coordinator.federation.scores import (
     MAX_NAMES,
     Score,
@@ -16,7 +17,6 @@ from raflora.coordinator.federation.scores import (
     reason_to_stop,
     scores_of,
 )
-from raflora.coordinator.federation.state import StoppingRules
 
 ACCURACY = StoppingRules("accuracy", patience=3)
 LOSS = StoppingRules("eval_loss", is_larger_better=False)

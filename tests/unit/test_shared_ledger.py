@@ -23,7 +23,8 @@ from raflora.worker.agent.privacy.ledger import (
 )
 from raflora.worker.agent.privacy.report import report_on
 from raflora.worker.agent.privacy.units import settings_digest
-from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
+from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.site_state import egress
 from raflora.worker.site_state.egress import CLAIMS_BUDGET
 from raflora.worker.trainer_protocol import Loaded

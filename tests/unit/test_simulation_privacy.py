@@ -12,7 +12,7 @@ from raflora.simulation.experiment import PrivacySection
 from raflora.simulation.schedule import first_plans
 from raflora.worker.agent.messages import Blob, Task, TaskKind
 from raflora.worker.agent.privacy.budget import privacy_for
-from raflora.worker.config import PrivacyPolicy
+from raflora.worker.policy_config import PrivacyPolicy
 
 TRAINING = TrainingConfig(learning_rate=0.01, local_epochs=1.5, batch_size=16)
 PLAN = build_plan(TRAINING, learning_rate=0.01, seed=1, freezes_lora_A=False)

@@ -12,9 +12,10 @@ from tiny_models import LLAMA_ORDER, tiny_llama
 
 from raflora.cli.main import main
 from raflora.worker.agent.stored_texts import delete_texts
-from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
+from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.columns.checks import Table
 from raflora.worker.data.columns.detection import usual_settings
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError
 from raflora.worker.site_state.split_rule import FILE

@@ -36,7 +36,8 @@ from raflora.worker.agent.guard.policy import PolicyRefused, stricter
 from raflora.worker.agent.guard.report_offer import offered_reports
 from raflora.worker.agent.messages import Blob, HandshakeResult, MaskedMember, MaskedTask, ModelRequest, Task, TaskKind
 from raflora.worker.agent.secure_aggregation.report_participant import ReportParticipant, check_is_in_no_group
-from raflora.worker.config import SitePolicy, WorkerConfig
+from raflora.worker.config import WorkerConfig
+from raflora.worker.policy_config import SitePolicy
 from raflora.worker.site_state import egress
 from raflora.worker.trainer_protocol import EvaluationPlan
 

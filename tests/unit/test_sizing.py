@@ -6,6 +6,7 @@ from rounds import claims, uploads
 
 from raflora.coordinator.federation.requests import ChangeRules, RollBack
 from raflora.coordinator.federation.step import pending
+from raflora.coordinator.settings_rules import rules_of
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 from raflora.coordinator.watching.participation_words import repeat_sentences
 
@@ -70,7 +71,7 @@ def test_a_site_with_a_quota_of_rounds_gets_no_more_of_them():
 def test_a_restart_does_not_apply_the_factor_again():
     run = federation([40] * 9).until(1)
     run.state = state_of(snapshot_of(run.state))
-    run.ask(ChangeRules(run.manifest.rules))
+    run.ask(ChangeRules(rules_of(run.manifest)))
     assert settings_of(run.until(2)) == (1.3e-3, 4, True)
     (change,) = run.state.changes
     assert "only 360 records" in change.sentence
@@ -94,14 +95,14 @@ def test_a_time_limit_before_round_1_leaves_the_rule_on():
 
 def test_a_pass_that_is_added_in_the_file_is_trained():
     run = federation([40] * 9).until()
-    run.ask(ChangeRules(federation([40] * 9, passes=4).manifest.rules))
+    run.ask(ChangeRules(rules_of(federation([40] * 9, passes=4).manifest)))
     assert run.until().passes("site-0") == pytest.approx(5)
 
 
 @pytest.mark.parametrize("edit", [{"adapt_to_size": False}, {"num_rounds": 6}])
 def test_a_restart_can_end_the_rule(edit):
     run = federation([40] * 9).until(1)
-    run.ask(ChangeRules(federation([40] * 9, **edit).manifest.rules))
+    run.ask(ChangeRules(rules_of(federation([40] * 9, **edit).manifest)))
     assert run.until(2).state.open.training.learning_rate == 1e-3
     assert has_momentum(run)
 
@@ -110,7 +111,7 @@ def test_a_rollback_across_the_end_of_the_rule_does_not_restart_the_schedule():
     run = federation([40] * 9, passes=9).until(7)
     run.join("limited", 40, 1.0, fewest=None)
     assert not run.until(9).state.training.has_few_records
-    run.ask(RollBack(run.manifest.rules.training, 7))
+    run.ask(RollBack(rules_of(run.manifest).training, 7))
     assert run.state.training.start_fraction < 0.5
 
 

@@ -14,7 +14,8 @@ from raflora.cli.planning.moments_and_sketches import sketch_advice
 from raflora.common.lora.adapter import initial_adapter
 from raflora.coordinator.servicers.handshake import handshake_response
 from raflora.worker.agent.transport.wire_messages import handshake_result_of
-from raflora.worker.config import DataConfig, ModelConfig, SitePolicy, WorkerConfig
+from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.policy_config import SitePolicy
 from raflora.worker.trainer.model.adapter import load_model, write_adapter
 from raflora.worker.trainer.moments_and_sketches.basis_sketch import collect_sketch
 

@@ -14,9 +14,10 @@ from structlog.testing import capture_logs
 
 from raflora.worker.agent.personalization.history import Federation, begin
 from raflora.worker.agent.personalization.site_model import SiteModel, predates_opt_outs
-from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
+from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.loading import PreparedExamples, load_data
 from raflora.worker.data.site_records import history_of, open_records
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.readers.rows import DataError
 from raflora.worker.site_state import egress
 from raflora.worker.site_state.split_rule import FILE, USED_FILE, Use, read_rule

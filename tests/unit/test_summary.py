@@ -19,7 +19,8 @@ from raflora.coordinator.federation.claims import PrivacyClaim
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.requests import ReportGain, RequestAudit
 from raflora.coordinator.federation.rounds import Audit, Evaluation, Pooled
-from raflora.coordinator.federation.state import Membership, Phase, Planning, State, StoppingRules
+from raflora.coordinator.federation.rules import Planning, StoppingRules
+from raflora.coordinator.federation.state import Membership, Phase, State
 from raflora.coordinator.watching.main_score import main_score
 from raflora.coordinator.watching.summary import Summary, summary_of
 from raflora.coordinator.watching.verdict import Trend, Verdict, verdict_of

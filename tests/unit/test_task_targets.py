@@ -27,11 +27,12 @@ from raflora.worker.agent.personalization.pipeline import Gain
 from raflora.worker.agent.personalization.scheduler import gain_fractions
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.privacy.disclosure import reported_evaluation
-from raflora.worker.config import DataConfig, PrivacyPolicy, SitePolicy
+from raflora.worker.config import DataConfig
 from raflora.worker.data.columns.checks import Table, known_records
 from raflora.worker.data.columns.detection import detect_columns, usual_settings
 from raflora.worker.data.records.audio import read_audio
 from raflora.worker.data.records.targets import LabelSetReader, NumberReader
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.prediction.records import recordings_in, warn_unread_files
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError, NumberText, Row

@@ -10,11 +10,12 @@ from structlog.testing import capture_logs
 from raflora.cli.joining.data_findings import detected, outdated_by
 from raflora.cli.joining.preview import record_lines
 from raflora.common.errors import ConfigError
-from raflora.worker.config import DataConfig, ModelConfig, SitePolicy, WorkerConfig
+from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.columns.detection import detect_columns
 from raflora.worker.data.loading import PreparedExamples, load_data
 from raflora.worker.data.records.conversations import read_record
 from raflora.worker.data.site.splitting import SiteHistory
+from raflora.worker.policy_config import SitePolicy
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.site_state import egress
 

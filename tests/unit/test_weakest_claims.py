@@ -17,6 +17,7 @@ from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Phase, Profile, State
 from raflora.coordinator.servicers.federation import _claim
 from raflora.coordinator.servicers.status_view import _privacy_sentence
+from raflora.coordinator.settings_rules import rules_of
 from raflora.coordinator.stores.event_codec import entry_of, snapshot_of, state_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.replay import replay
@@ -103,7 +104,7 @@ def test_head_statistics_count_and_have_a_budget_only_as_noised_sums(is_private,
 def test_a_snapshot_without_the_claims_is_replaced_by_a_replay(tmp_path):
     state = State()
     events = []
-    for act in (Initialize(founded(num_rounds=4).rules, "manifest", "adapter-0"), *CHANGES):
+    for act in (Initialize(rules_of(founded(num_rounds=4)), "manifest", "adapter-0"), *CHANGES):
         made = transition(state, act)
         state = made.state
         events += made.events

@@ -23,12 +23,7 @@ from raflora.worker.agent.identifier_check import check_global_adapter, log_unte
 from raflora.worker.agent.messages import FinalAdapter, PollResult
 from raflora.worker.agent.notices import send_retention
 from raflora.worker.agent.personalization.answer_page import write_answer_page
-from raflora.worker.agent.personalization.export import (
-    GLOBAL_COPY,
-    HOME,
-    ExportContents,
-    write_personalized,
-)
+from raflora.worker.agent.personalization.export import GLOBAL_COPY, HOME, ExportContents, write_personalized
 from raflora.worker.agent.personalization.gain import Gain
 from raflora.worker.agent.personalization.history import (
     BEST,

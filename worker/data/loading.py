@@ -42,13 +42,7 @@ from raflora.worker.data.data_warnings import (
     warn_unread_parts,
 )
 from raflora.worker.data.groups import check_groups, check_one_group_each
-from raflora.worker.data.hold_out import (
-    Fingerprint,
-    Fingerprinter,
-    answer_fingerprints,
-    split_rows,
-    warn_overlap,
-)
+from raflora.worker.data.hold_out import Fingerprint, Fingerprinter, answer_fingerprints, split_rows, warn_overlap
 from raflora.worker.data.progress import with_progress
 from raflora.worker.data.references import References, references_of
 from raflora.worker.data.site.independence import check_independent

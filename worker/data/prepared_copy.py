@@ -34,13 +34,7 @@ from raflora.worker.data.site.record_keys import KeyedRow
 from raflora.worker.data.site.splitting import SiteSplit
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.readers.source_digest import content_digest
-from raflora.worker.site_state.split_rule import (
-    PREPARED_LOCK,
-    USED_FILE,
-    SplitRule,
-    Use,
-    discard_prepared,
-)
+from raflora.worker.site_state.split_rule import PREPARED_LOCK, USED_FILE, SplitRule, Use, discard_prepared
 
 _STAMP_FILE = "stamp.json"
 _CONTENTS_FILE = "contents.json"

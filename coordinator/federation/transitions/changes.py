@@ -30,8 +30,9 @@ from raflora.coordinator.federation.requests import (
     RollBack,
 )
 from raflora.coordinator.federation.rounds import Kind, RoundRecord
+from raflora.coordinator.federation.rules import Rules
 from raflora.coordinator.federation.schedule import LENGTH_SETTINGS, Change, Training
-from raflora.coordinator.federation.state import Phase, Rules, State
+from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.transitions.extension import extended_fraction
 from raflora.coordinator.federation.transitions.sizing import sized_passes
 from raflora.coordinator.federation.workload import rounds_for

@@ -7,8 +7,9 @@ from math import floor
 from raflora.common.recipe.run_length import GROWTH, repeats_per_pass
 from raflora.coordinator.federation.events import TrainingChanged
 from raflora.coordinator.federation.learning import improvement_in
+from raflora.coordinator.federation.rules import Planning
 from raflora.coordinator.federation.schedule import Change, Training
-from raflora.coordinator.federation.state import Planning, State
+from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.workload import records_in, rounds_for, with_fixed_rounds
 
 

@@ -10,7 +10,8 @@ from raflora.common.secure_aggregation.roster import MaskedStep, threshold_of
 from raflora.coordinator.federation.events import RoundAbandoned, RoundClosed, StepAnswered, StepOpened
 from raflora.coordinator.federation.requests import NOTHING, AnswerStep, Decision, Outcome
 from raflora.coordinator.federation.rounds import Kind, OpenRound, kind_of_upload
-from raflora.coordinator.federation.state import Phase, Rules, State, check_lease_was_issued
+from raflora.coordinator.federation.rules import Rules
+from raflora.coordinator.federation.state import Phase, State, check_lease_was_issued
 
 _NEXT = {
     MaskedStep.WORK: MaskedStep.SHARE,

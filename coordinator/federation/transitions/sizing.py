@@ -7,8 +7,9 @@ from raflora.common.recipe.momentum import factor_without_momentum
 from raflora.common.recipe.run_length import USUAL_LEARNING_RATE, USUAL_REPEATS, rate_in_short_run, repeats_per_pass
 from raflora.common.recipe.versions import FIRST
 from raflora.coordinator.federation.events import TrainingChanged
+from raflora.coordinator.federation.rules import Planning, Rules
 from raflora.coordinator.federation.schedule import Change, Training
-from raflora.coordinator.federation.state import Planning, Rules, State
+from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.transitions.extension import most_passes
 from raflora.coordinator.federation.workload import records_in, rounds_for
 

@@ -12,7 +12,7 @@ from raflora.common.reports.knowledge import FACT_COUNTS, QUESTION_COUNTS
 from raflora.common.reports.quantities import checked_sums
 from raflora.common.reports.sums import Sums
 from raflora.worker.agent.guard.report_offer import limits_of
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,8 @@ from raflora.common.reports.quantities import SWITCHED
 from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.common.secure_aggregation.roster import MIN_BATCHES, smaller_batch_advice
 from raflora.worker.agent.messages import HandshakeResult, Task, TaskKind
-from raflora.worker.config import PrivacyPolicy, SitePolicy, WorkerConfig
+from raflora.worker.config import WorkerConfig
+from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.site_state.egress import SentSoFar
 from raflora.worker.trainer_protocol import GENERATION
 

@@ -13,7 +13,8 @@ import structlog
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings
 from raflora.worker.agent.guard.policy import stricter
-from raflora.worker.config import ModelConfig, SitePolicy, WorkerConfig
+from raflora.worker.config import ModelConfig, WorkerConfig
+from raflora.worker.policy_config import SitePolicy
 
 log = structlog.get_logger()
 

@@ -32,7 +32,8 @@ from raflora.common.reports.vectors import MAX_SUMMED_CLASSES
 from raflora.common.tasks import Input, task_spec
 from raflora.worker.adapter_files.prompting import PromptFormat, Prompting
 from raflora.worker.agent.messages import HandshakeResult
-from raflora.worker.config import SitePolicy, WorkerConfig
+from raflora.worker.config import WorkerConfig
+from raflora.worker.policy_config import SitePolicy
 from raflora.worker.site_state import egress
 from raflora.worker.trainer_protocol import Loaded
 

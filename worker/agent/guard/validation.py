@@ -30,7 +30,8 @@ from raflora.worker.agent.messages import (
     TaskKind,
     printable,
 )
-from raflora.worker.config import KNOWN_TASKS, LAYER_NAME, LAYER_PATTERN
+from raflora.worker.config import LAYER_PATTERN
+from raflora.worker.policy_config import KNOWN_TASKS, LAYER_NAME
 from raflora.worker.trainer_protocol import GENERATION, MATCHES, METHODS, EvaluationPlan
 
 MAX_NAME_CHARACTERS = 100  # of a federation name

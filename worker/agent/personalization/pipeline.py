@@ -19,24 +19,15 @@ from raflora.common.reports.retention import Retention
 from raflora.common.system.durable import write_durably
 from raflora.worker.adapter_files.model_record import record_in, write_origin
 from raflora.worker.agent.personalization.context import PersonalizationContext
-from raflora.worker.agent.personalization.data_digest import (
-    DataDigests,
-    discard_stale_runs,
-    has_other_opt_outs,
-)
-from raflora.worker.agent.personalization.export import (
-    GLOBAL_COPY,
-    HOME,
-)
+from raflora.worker.agent.personalization.data_digest import DataDigests, discard_stale_runs, has_other_opt_outs
+from raflora.worker.agent.personalization.export import GLOBAL_COPY, HOME
 from raflora.worker.agent.personalization.gain import Gain
 from raflora.worker.agent.personalization.history import TrainingHistory, absolute_data, held_out, is_same_split
 from raflora.worker.agent.personalization.local_pass.run import LocalPass
 from raflora.worker.agent.personalization.progress import ProgressReporter
 from raflora.worker.agent.personalization.retention import check_retention, reuse_retention
 from raflora.worker.agent.personalization.runner import KeptModel, Runner, stored_for_trainer
-from raflora.worker.agent.personalization.selection import (
-    FEW_RECORDS,
-)
+from raflora.worker.agent.personalization.selection import FEW_RECORDS
 from raflora.worker.agent.personalization.site_model import (
     GAIN_FILE,
     Sources,

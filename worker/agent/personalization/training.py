@@ -22,9 +22,7 @@ from raflora.worker.agent.final_adapter import read_result
 from raflora.worker.agent.personalization.class_prior import with_class_prior
 from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.evaluation import CandidateEvaluator
-from raflora.worker.agent.personalization.export import (
-    HOME,
-)
+from raflora.worker.agent.personalization.export import HOME
 from raflora.worker.agent.personalization.gain import BASE, Gain
 from raflora.worker.agent.personalization.initialization import from_both
 from raflora.worker.agent.personalization.local_only.baseline_search import best_baseline
@@ -41,13 +39,7 @@ from raflora.worker.agent.personalization.recipe import FINE_TUNING_ROUNDS, loca
 from raflora.worker.agent.personalization.resumable_run import AdapterShape, ResumableRun
 from raflora.worker.agent.personalization.runner import Runner
 from raflora.worker.agent.personalization.selection import Adapter as Kept
-from raflora.worker.agent.personalization.selection import (
-    Outcomes,
-    Personalization,
-    choose,
-    share,
-    too_few_to_compare,
-)
+from raflora.worker.agent.personalization.selection import Outcomes, Personalization, choose, share, too_few_to_compare
 from raflora.worker.trainer_protocol import LOSS, TEST, Evaluate
 
 TOGETHER_FILE = "together.safetensors"

@@ -9,7 +9,7 @@ from raflora.common.secure_aggregation.messages import MAX_OFFERED_NOISE
 from raflora.worker.agent.guard.policy import PolicyRefused, steps_of
 from raflora.worker.agent.messages import Task
 from raflora.worker.agent.privacy.accounting import Steps, compute_epsilon, noise_for
-from raflora.worker.config import PrivacyPolicy
+from raflora.worker.policy_config import PrivacyPolicy
 from raflora.worker.trainer_protocol import Privacy
 
 MAX_ROUNDS = 100_000  # maximum number of rounds to plan for, whatever the coordinator announces

@@ -26,7 +26,8 @@ from raflora.worker.agent.privacy.ledger import (
     with_unit,
 )
 from raflora.worker.agent.privacy.spending import split_digest
-from raflora.worker.config import PrivacyPolicy, WorkerConfig
+from raflora.worker.config import WorkerConfig
+from raflora.worker.policy_config import PrivacyPolicy
 from raflora.worker.readers.source_digest import content_digest
 from raflora.worker.site_state.egress import has_legacy_budget
 from raflora.worker.trainer_protocol import Loaded

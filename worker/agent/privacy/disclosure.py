@@ -11,7 +11,7 @@ from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.common.telemetry.metric_names import OF_REFERENCES
 from raflora.worker.agent.messages import PrivacyClaim, Progress, Task, TaskKind
 from raflora.worker.agent.privacy.budget import delta_of, sum_delta
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 _DIGITS = 2
 

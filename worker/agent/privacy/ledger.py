@@ -23,7 +23,8 @@ from raflora.worker.agent.messages import Task
 from raflora.worker.agent.privacy.accounting import Steps
 from raflora.worker.agent.privacy.budget import PrivacySpent, delta_of, privacy_for, spent_by, sum_delta
 from raflora.worker.agent.privacy.units import PrivacyUnit, settings_digest, unit_in
-from raflora.worker.config import PrivacyPolicy, WorkerConfig
+from raflora.worker.config import WorkerConfig
+from raflora.worker.policy_config import PrivacyPolicy
 from raflora.worker.readers.person_ids import names_persons, subject_of
 from raflora.worker.site_state import egress
 from raflora.worker.trainer_protocol import Privacy

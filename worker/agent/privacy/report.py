@@ -10,15 +10,9 @@ from pathlib import Path
 
 from raflora.common.reports.quantities import INPUT_MOMENTS, QUANTITIES
 from raflora.worker.agent.privacy.accounting import MIN_NOISE, compute_epsilon
-from raflora.worker.agent.privacy.ledger import (
-    FILE,
-    LedgerEntry,
-    entries_for_split,
-    entries_in,
-    ledger_file,
-)
+from raflora.worker.agent.privacy.ledger import FILE, LedgerEntry, entries_for_split, entries_in, ledger_file
 from raflora.worker.agent.privacy.units import PrivacyUnit
-from raflora.worker.config import PrivacyPolicy
+from raflora.worker.policy_config import PrivacyPolicy
 from raflora.worker.readers.rows import DataError
 from raflora.worker.site_state import egress
 from raflora.worker.site_state.split_rule import FILE as RULE_FILE

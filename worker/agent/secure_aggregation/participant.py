@@ -51,7 +51,7 @@ from raflora.worker.agent.secure_aggregation.secrets import (
 )
 from raflora.worker.agent.secure_aggregation.shared_noise import check_distinct_keys
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining, write_vector, write_wide_vector
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 _VECTOR = "masked-update"
 # The fields that members compare by the plan's digest. The roster or the offers cover what follows from others.

@@ -6,7 +6,7 @@ import structlog
 
 from raflora.common.secure_aggregation.roster import Member
 from raflora.worker.agent.guard.policy import PolicyRefused
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 
 log = structlog.get_logger()
 

@@ -28,7 +28,7 @@ from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.agent.transport.downloads import SliceCache, cached_blob
 from raflora.worker.agent.transport.replicas import ReplicaCache
-from raflora.worker.config import SitePolicy
+from raflora.worker.policy_config import SitePolicy
 from raflora.worker.site_state.egress import EgressEntry
 from raflora.worker.trainer_protocol import REFERENCE_FILE, Evaluate, ProgressMade, RemainderFile, Train, to_line
 

@@ -40,7 +40,7 @@ from raflora.worker.agent.tasks.senders import (
 )
 from raflora.worker.agent.tasks.training import Training
 from raflora.worker.agent.transport import uploads
-from raflora.worker.config import PrivacyPolicy
+from raflora.worker.policy_config import PrivacyPolicy
 from raflora.worker.trainer_protocol import Privacy
 
 # The kinds of the quantities that have a round of their own (`Quantity.is_requested`).

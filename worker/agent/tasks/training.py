@@ -47,7 +47,7 @@ from raflora.worker.agent.secure_aggregation.vector import KeptTraining, has_tra
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.tasks.context import TaskContext, check_finite
 from raflora.worker.agent.tasks.kinds import Description, Summand, UploadKind
-from raflora.worker.config import PrivacyPolicy
+from raflora.worker.policy_config import PrivacyPolicy
 from raflora.worker.site_state import egress
 from raflora.worker.trainer_protocol import Evaluate, Privacy, Train, Trained
 

@@ -35,13 +35,7 @@ from raflora.worker.data.records.conversations import (
 )
 from raflora.worker.data.records.image_records import image_columns, record_format
 from raflora.worker.data.records.labels import Labels
-from raflora.worker.data.records.one_hot import (
-    class_columns,
-    indicator_columns,
-    is_unknown,
-    is_unmarked,
-    mark_in,
-)
+from raflora.worker.data.records.one_hot import class_columns, indicator_columns, is_unknown, is_unmarked, mark_in
 from raflora.worker.data.records.targets import LabelSetReader
 from raflora.worker.readers.decoding import decoded
 from raflora.worker.readers.layouts import CONTEXT_NAMES, layout_of

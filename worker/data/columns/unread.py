@@ -29,13 +29,7 @@ from raflora.worker.data.columns.findings import Finding, is_ignored, sample_of,
 from raflora.worker.data.columns.multiple_choice import choice_findings
 from raflora.worker.data.records.conversations import MESSAGES, TEXT
 from raflora.worker.data.records.image_records import image_columns
-from raflora.worker.data.records.turns import (
-    ASSISTANT,
-    in_standard_form,
-    standard_turns,
-    turns_in,
-    unread_keys,
-)
+from raflora.worker.data.records.turns import ASSISTANT, in_standard_form, standard_turns, turns_in, unread_keys
 from raflora.worker.readers.decoding import decoded, leaves_of
 from raflora.worker.readers.documents import is_document
 from raflora.worker.readers.names import normalize_name

@@ -14,22 +14,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raflora.worker.config import DataConfig
-from raflora.worker.data.records.conversations import (
-    MESSAGES,
-    PROMPT_RESPONSE,
-    Conversation,
-    prompt_for,
-    read_record,
-)
+from raflora.worker.data.records.conversations import MESSAGES, PROMPT_RESPONSE, Conversation, prompt_for, read_record
 from raflora.worker.data.records.side_columns import HISTORY, history_turns, side_columns
-from raflora.worker.data.records.turns import (
-    ASSISTANT,
-    IMAGE_MARK,
-    PART_MARK,
-    USER,
-    in_standard_form,
-    turns_in,
-)
+from raflora.worker.data.records.turns import ASSISTANT, IMAGE_MARK, PART_MARK, USER, in_standard_form, turns_in
 from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal
 
 if TYPE_CHECKING:

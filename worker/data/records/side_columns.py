@@ -8,15 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from raflora.worker.config import DataConfig
-from raflora.worker.data.records.turns import (
-    ASSISTANT,
-    SYSTEM,
-    USER,
-    Message,
-    parse_turns,
-    read_tools,
-    turns_in,
-)
+from raflora.worker.data.records.turns import ASSISTANT, SYSTEM, USER, Message, parse_turns, read_tools, turns_in
 from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal
 

@@ -13,9 +13,7 @@ from raflora.common.system.durable import write_durably
 from raflora.worker.site_state.leakage_scores import MEASUREMENTS
 from raflora.worker.site_state.recitation import RECITATION
 from raflora.worker.site_state.split_rule import Use
-from raflora.worker.trainer.data_loading import (
-    records_of,
-)
+from raflora.worker.trainer.data_loading import records_of
 from raflora.worker.trainer.dp.sums import SUM_BATCH, Summed, clipped_sum
 from raflora.worker.trainer.handlers.session import Session
 from raflora.worker.trainer.measuring.head_statistics import collect_statistics
@@ -23,11 +21,7 @@ from raflora.worker.trainer.measuring.identifier_search import Pace, personal_re
 from raflora.worker.trainer.measuring.leakage import measure_leakage, with_members
 from raflora.worker.trainer.measuring.recitation import TEXT_BATCH, measure_recitation
 from raflora.worker.trainer.out_of_memory import MicroBatch
-from raflora.worker.trainer_protocol import (
-    AskIdentifiers,
-    Collect,
-    Collected,
-)
+from raflora.worker.trainer_protocol import AskIdentifiers, Collect, Collected
 
 
 def collect_head(session: Session, request: Collect) -> Collected:

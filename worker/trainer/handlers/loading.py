@@ -12,12 +12,7 @@ from raflora.worker.adapter_files.prompting import Prompting, prompt_format_of
 from raflora.worker.config import WorkerConfig, client_id_of
 from raflora.worker.trainer import launched
 from raflora.worker.trainer.activation_cache import keep_frozen
-from raflora.worker.trainer.data_loading import (
-    identifiers_of,
-    load_site_data,
-    on_cpu,
-    search_before_loading,
-)
+from raflora.worker.trainer.data_loading import identifiers_of, load_site_data, on_cpu, search_before_loading
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS
 from raflora.worker.trainer.dp.trial import needs_single_examples
 from raflora.worker.trainer.flashcard_step import deck_of
@@ -33,11 +28,7 @@ from raflora.worker.trainer.model.preprocessing import preprocessing_digests, wi
 from raflora.worker.trainer.out_of_memory import MicroBatch, load_within_memory
 from raflora.worker.trainer.progress import memory_bytes
 from raflora.worker.trainer.replay.source import ReplaySource, log_limits
-from raflora.worker.trainer_protocol import (
-    Load,
-    Loaded,
-    ModelOrder,
-)
+from raflora.worker.trainer_protocol import Load, Loaded, ModelOrder
 
 
 def load(config: WorkerConfig, request: Load, link: AgentLink) -> tuple[Session, Loaded]:

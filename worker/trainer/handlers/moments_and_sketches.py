@@ -11,12 +11,7 @@ from raflora.worker.trainer.handlers.session import Session
 from raflora.worker.trainer.handlers.training import train_update
 from raflora.worker.trainer.moments_and_sketches.basis_sketch import collect_sketch
 from raflora.worker.trainer.moments_and_sketches.input_moments import train_slice_with_moments
-from raflora.worker.trainer_protocol import (
-    Collected,
-    Sketch,
-    Train,
-    Trained,
-)
+from raflora.worker.trainer_protocol import Collected, Sketch, Train, Trained
 
 
 def sketch(session: Session, request: Sketch) -> Collected:

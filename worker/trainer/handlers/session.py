@@ -30,12 +30,7 @@ from raflora.worker.trainer.replay.source import BATCH, ReplaySource
 from raflora.worker.trainer.replay_step import Conversations
 from raflora.worker.trainer.site_identifiers import SiteIdentifiers
 from raflora.worker.trainer.tasks.task import Preparation
-from raflora.worker.trainer_protocol import (
-    REFERENCE_FILE,
-    Collect,
-    Evaluate,
-    Train,
-)
+from raflora.worker.trainer_protocol import REFERENCE_FILE, Collect, Evaluate, Train
 
 
 @dataclass

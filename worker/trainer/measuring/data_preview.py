@@ -8,10 +8,7 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.data.loading import Reading
 from raflora.worker.data.progress import progress_log
 from raflora.worker.data.site_records import history_of
-from raflora.worker.site_state.split_rule import (
-    PENDING_FOLDER,
-    PREPARED_FOLDER,
-)
+from raflora.worker.site_state.split_rule import PENDING_FOLDER, PREPARED_FOLDER
 from raflora.worker.trainer.data_loading import site_examples
 from raflora.worker.trainer.measuring.length_survey import survey_lengths
 from raflora.worker.trainer.model.base_model import resolve_folder

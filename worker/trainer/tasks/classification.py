@@ -26,15 +26,8 @@ from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig
 from raflora.worker.data.data_warnings import warn_truncated, warn_unknown_tokens
 from raflora.worker.data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
-from raflora.worker.data.images.reading import (
-    image_fingerprint,
-    image_size_bytes,
-    read_image,
-)
-from raflora.worker.data.images.sets import (
-    ImageCell,
-    SiteImages,
-)
+from raflora.worker.data.images.reading import image_fingerprint, image_size_bytes, read_image
+from raflora.worker.data.images.sets import ImageCell, SiteImages
 from raflora.worker.data.loading import Example, ExampleStore, LazyExamples, PreparedExamples
 from raflora.worker.data.progress import with_progress
 from raflora.worker.data.records.targets import ClassReader, TargetReader, target_reader

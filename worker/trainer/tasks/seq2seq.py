@@ -16,12 +16,7 @@ from raflora.common.lora.head_statistics import Numbers
 from raflora.common.reports.preprocessing import TEMPLATE, Preprocessing, fill_template
 from raflora.worker.config import DataConfig
 from raflora.worker.data.arrow_files import batched
-from raflora.worker.data.data_warnings import (
-    OWN_LIMIT,
-    warn_truncated,
-    warn_unknown_tokens,
-    warn_unwritable,
-)
+from raflora.worker.data.data_warnings import OWN_LIMIT, warn_truncated, warn_unknown_tokens, warn_unwritable
 from raflora.worker.data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
 from raflora.worker.data.loading import Example, ExampleStore, PreparedExamples
 from raflora.worker.data.progress import with_progress

@@ -23,11 +23,7 @@ from raflora.worker.adapter_files.prompting import PromptDefaults
 from raflora.worker.config import DataConfig
 from raflora.worker.data.arrow_files import batched
 from raflora.worker.data.data_warnings import OWN_LIMIT, warn_changed_records, warn_truncated
-from raflora.worker.data.hold_out import (
-    Fingerprint,
-    answer_fingerprints,
-    row_fingerprints,
-)
+from raflora.worker.data.hold_out import Fingerprint, answer_fingerprints, row_fingerprints
 from raflora.worker.data.loading import Example, ExampleStore, PreparedExamples
 from raflora.worker.data.progress import with_progress
 from raflora.worker.data.records.conversations import (

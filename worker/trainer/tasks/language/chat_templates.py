@@ -14,15 +14,7 @@ from typing import Any
 from jinja2 import TemplateError
 from transformers.utils.chat_template_utils import render_jinja_template
 
-from raflora.worker.data.records.turns import (
-    ASSISTANT,
-    IMAGE_MARK,
-    PART_MARK,
-    USER,
-    Arguments,
-    Message,
-    content_parts,
-)
+from raflora.worker.data.records.turns import ASSISTANT, IMAGE_MARK, PART_MARK, USER, Arguments, Message, content_parts
 
 # A template that prints the current date would turn the same record into a different example every day.
 _TODAY = datetime.datetime(2024, 7, 26, tzinfo=datetime.UTC)  # the default date in Llama 3's template
