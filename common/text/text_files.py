@@ -4,6 +4,7 @@ All user-supplied text files are opened here, so data, settings and lists of nam
 """
 
 import codecs
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from io import TextIOWrapper
@@ -12,6 +13,7 @@ from shlex import quote
 from typing import Any, BinaryIO, TextIO
 
 _PZSTD = b"\x50\x2a\x4d\x18"  # the skippable frame with which pzstd begins, and which xopen does not know
+_LIKE_BZIP2 = re.compile(rb"BZh(?!\d1AY&SY|\d\x17)")  # text, such as a random ID, that xopen would take for bzip2
 # The magic bytes of files that are not text, with a description and a remedy for each.
 _NO_TEXT = {
     b"PK\x03\x04": "an Excel workbook or another zip file; give a workbook the extension .xlsx, or unpack it",
@@ -106,7 +108,8 @@ def _decompressed(path: Path) -> Iterator[tuple[BinaryIO, bytes]]:
 
     # xopen would trust a name, but browsers unpack a download and leave its extension.
     with path.open("rb") as named, open(named.fileno(), "rb", closefd=False) as raw:
-        file: Any = xopen(raw, "rb", threads=0, format="zst" if raw.peek().startswith(_PZSTD) else None)
+        form = "zst" if raw.peek().startswith(_PZSTD) else None
+        file: Any = raw if _LIKE_BZIP2.match(raw.peek()) else xopen(raw, "rb", threads=0, format=form)
         try:
             with file:
                 yield file, file.peek(_SNIFF_BYTES)[:_SNIFF_BYTES]

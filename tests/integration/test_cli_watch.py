@@ -46,12 +46,13 @@ def test_a_watcher_without_a_terminal_gets_a_line_for_each_change(capsys: pytest
     with serving(Canned(watched=[training(), same, later, finished()])) as address:
         assert main(["status", "--watch", "--coordinator", address]) == 0
     lines = [line for line in capsys.readouterr().out.splitlines() if "accuracy" not in line]
-    assert [line.split("  ")[:2] for line in lines] == [
+    assert [line.split("  ")[:2] for line in lines[:-3]] == [
         ["round 2/20", "training"],
         ["! bob is late"],  # a warning is printed once, when it first appears
         ["round 3/20", "training"],
         ["round 20/20", "finished"],
     ]
+    assert [line.strip() for line in lines[-3:]] == ["How good is it?", "What protects it?", "What now?"]
 
 
 def test_a_watcher_in_json_gets_a_line_for_each_message(capsys: pytest.CaptureFixture[str]) -> None:

@@ -172,6 +172,21 @@ def test_questions_are_read_in_either_order_and_with_numbers(tmp_path):
 
 
 @pytest.mark.parametrize(
+    "content",
+    [
+        "Our prices,\n,\nQuestion,Answer\nFee?,35\n",
+        "Values,\nquestion,answer\nFee?,35\n",
+        "id,answer,question,remarks\n7,35,Fee?,new\n",
+        "q,a,\nFee?,35,\n",
+    ],
+    ids=["title", "two header rows", "more columns", "trailing separator"],
+)
+def test_questions_are_read_as_spreadsheets_save_them(tmp_path, content):
+    (tmp_path / "asked.csv").write_text(content)
+    assert [(each.question, each.answer) for each in read_questions(tmp_path / "asked.csv")] == [("Fee?", "35")]
+
+
+@pytest.mark.parametrize(
     ("content", "cause"),
     [
         ("q,a\n", "no questions"),

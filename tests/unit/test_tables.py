@@ -1,5 +1,6 @@
 """Reading tables in the formats that people, databases and spreadsheets produce."""
 
+import bz2
 import gzip
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ import pytest
 from pyarrow import parquet
 from structlog.testing import capture_logs
 
+from raflora.common.text.text_files import read_text
 from raflora.worker.readers.csv_rows import csv_dialect
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.review_status import drop_rejected
@@ -346,3 +348,9 @@ def test_a_corrupt_compressed_file_is_reported(tmp_path: Path, start: bytes) -> 
     (tmp_path / "a.csv").write_bytes(start + b"\xff" * 99)
     with pytest.raises(DataError, match=r"a\.csv: cannot be decompressed"):
         pairs(tmp_path / "a.csv")
+
+
+@pytest.mark.parametrize("pack", [bytes, bz2.compress])
+def test_a_text_may_begin_with_the_letters_of_bzip2(tmp_path, pack):
+    (tmp_path / "ids.txt").write_bytes(pack(b"BZh4kQ\n"))
+    assert read_text(tmp_path / "ids.txt") == "BZh4kQ\n"

@@ -14,6 +14,7 @@ from raflora.worker.scoring.word_overlap import words_of
 MAX_QUESTIONS = 500  # each evaluation answers all of them
 _YES_OR_NO = (" yes ", " no ")
 _NUMBER = re.compile(r"\S*\d\S*")
+_USUAL_COLUMNS = ("question", "answer")
 _ANSWER_NAMES = ("answer", "answers", "response", "reply")
 
 
@@ -39,8 +40,11 @@ class KnownAnswer:
 
 
 def read_questions(path: Path) -> Sequence[KnownAnswer]:
-    """Read a table of two columns. The answers are the second, unless the first is named so. Raises DataError."""
-    rows = list(islice(read_rows(path.expanduser()), MAX_QUESTIONS + 1))
+    """Read the columns `question` and `answer`, or else a table's only two. Raises DataError.
+
+    Of those, the answers are the second, unless the first is named so.
+    """
+    rows = list(islice(read_rows(path.expanduser(), _USUAL_COLUMNS), MAX_QUESTIONS + 1))
     if not 0 < len(rows) <= MAX_QUESTIONS:
         found = f"more than {MAX_QUESTIONS}" if rows else "no"
         raise DataError(f"data.questions: {path} has {found} questions below its header; 1 to {MAX_QUESTIONS} fit")
@@ -49,6 +53,10 @@ def read_questions(path: Path) -> Sequence[KnownAnswer]:
 
 def _known_answer(row: Row) -> KnownAnswer:
     columns = sorted(row.values, key=lambda name: name.strip().casefold() in _ANSWER_NAMES)
+    if row.values.keys() >= set(_USUAL_COLUMNS):
+        columns = list(_USUAL_COLUMNS)
+    elif len(columns) > 2:
+        columns = [name for name in columns if row.values[name] != ""]  # a separator at the end of each line adds one
     if len(columns) != 2:
         raise DataError(
             f"{row.where}: has the columns {', '.join(row.values)}; data.questions needs two, a question and its answer"
