@@ -22,13 +22,7 @@ from raflora.simulation.engine.run import RunProgress, settings_of
 from raflora.simulation.engine.run_store import FINISHED_FILE, SETTINGS_FILE, finished_results
 from raflora.simulation.executors.pool import Backend
 from raflora.simulation.executors.resources import ExperimentPaths, resource_key
-from raflora.simulation.executors.run_processes import (
-    EncodingProgress,
-    Prepare,
-    ProcessExecutor,
-    Ready,
-    RequestFailed,
-)
+from raflora.simulation.executors.run_processes import EncodingProgress, Prepare, ProcessExecutor, Ready, RequestFailed
 from raflora.simulation.executors.run_threads import Observer, ThreadExecutor
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import ALONE, Results, RunKey, RunRow, read_results, write_results

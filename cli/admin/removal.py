@@ -11,7 +11,7 @@ from raflora.cli.admin.authority import operator_folder
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.support.output import Format, print_json
-from raflora.cli.watching.clients import list_clients
+from raflora.cli.watching.listings import list_clients
 from raflora.common.transport.connection import reach
 from raflora.v1 import admin_pb2, admin_pb2_grpc
 

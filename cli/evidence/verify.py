@@ -15,7 +15,7 @@ from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import ExitCode
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.support.output import Format
-from raflora.cli.watching.rounds import list_rounds
+from raflora.cli.watching.listings import list_rounds
 from raflora.common.auth.chained_log import Line, lines_of
 from raflora.common.errors import ConfigError
 from raflora.v1 import status_pb2

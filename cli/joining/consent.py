@@ -10,10 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from raflora.cli.joining.lines import Line, for_output, print_section, section
-from raflora.cli.joining.preview import (
-    privacy_lines,
-    upload_lines,
-)
+from raflora.cli.joining.preview import privacy_lines, upload_lines
 from raflora.cli.joining.worker_settings import Settings
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably

@@ -13,13 +13,7 @@ from tempfile import TemporaryDirectory
 from raflora.cli.diagnosis.hub import require_hub
 from raflora.cli.joining.cleanup import deleted_afterwards
 from raflora.cli.joining.lines import Line, print_section
-from raflora.cli.joining.preview import (
-    NOT_COUNTED,
-    data_lines,
-    folder_lines,
-    length_and_data_lines,
-    record_lines,
-)
+from raflora.cli.joining.preview import NOT_COUNTED, data_lines, folder_lines, length_and_data_lines, record_lines
 from raflora.cli.joining.worker_settings import Settings, parse_overrides, worker_config
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.site_settings import flattened
@@ -42,11 +36,7 @@ from raflora.worker.readers.reading import FILE_KINDS, kind_of
 from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.site_state.egress import has_sent_results
-from raflora.worker.site_state.split_rule import (
-    PREPARED_LOCK,
-    adopt_pending,
-    read_rule,
-)
+from raflora.worker.site_state.split_rule import PREPARED_LOCK, adopt_pending, read_rule
 
 _SHOWN = 3
 _SHOWN_CHARACTERS = 60

@@ -22,10 +22,7 @@ from raflora.cli.joining.data_findings import (
 )
 from raflora.cli.joining.lines import Line, for_output
 from raflora.cli.joining.max_length import record_choice, was_chosen
-from raflora.cli.joining.preview import (
-    consent_settings,
-    review_lines,
-)
+from raflora.cli.joining.preview import consent_settings, review_lines
 from raflora.cli.joining.shared_noise import check_pinned_keys, is_new_consent, shared_noise_settings
 from raflora.cli.joining.worker_settings import Settings, parse_overrides, worker_config, write_settings
 from raflora.cli.planning.probe import probe
@@ -55,10 +52,7 @@ from raflora.worker.agent.supervision.custom_script import check_script
 from raflora.worker.config import WorkerConfig
 from raflora.worker.device.hardware import has_gpu_device
 from raflora.worker.site_state.egress import has_sent_results
-from raflora.worker.site_state.split_rule import (
-    PENDING_FOLDER,
-    adopt_pending,
-)
+from raflora.worker.site_state.split_rule import PENDING_FOLDER, adopt_pending
 
 RANK_WITHOUT_GPU = 8  # of a CPU site that the probe cannot measure: one with a custom script or several processes
 _LONGEST_NAME = 256  # limit on a file name's length; a token is longer

@@ -1,4 +1,4 @@
-"""An estimate of a federation's accuracy with DP-SGD at every site, and of the best batch size.
+"""An estimate of a federation's accuracy with DP-SGD at every site and of the best batch size, and its display.
 
 The signal shared by the sites' steps adds up linearly, while their noise grows only with the square root. The
 signal-to-noise ratio therefore improves with more steps, larger batches and more sites. The mapping from this ratio to
@@ -10,10 +10,15 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import numpy as np
+from rich.console import Group, RenderableType
+from rich.text import Text
 
 from raflora.cli.planning.cost import PlanInputs, PlannedSite, slowest_training, weights_of
+from raflora.cli.support.formatting import NOTHING, human_seconds, named
+from raflora.cli.support.output import open_table
 from raflora.common.privacy.noise import gaussian_mu
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.coordinator.config import TrainingConfig
@@ -188,6 +193,61 @@ def utility_curve_for(table: Path, *, trains_core: bool, has_extra_core: bool) -
     return LORA, ((_EXTRA_CORE,) if has_extra_core else ())
 
 
+def private_screen(forecast: PrivateForecast) -> RenderableType:
+    """Render one row per batch size, and a warning about small sites."""
+    best = forecast.best
+    table = open_table(">batch size", ">accuracy gain kept", ">training per round")
+    for batch in forecast.batches:
+        table.add_row(
+            str(batch.size),
+            _percent(batch.gain_kept),
+            human_seconds(batch.training_seconds) if batch.training_seconds else NOTHING,
+            style="bold" if batch is best else "",
+        )
+    small = Text(f"{named(forecast.small)}: fewer than {FEWEST_RECORDS:,} records, where noise hurts most.", "yellow")
+    return Group(Text(), table, *([small] if forecast.small else []))
+
+
+def private_sentence(forecast: PrivateForecast) -> str:
+    """Summarize the forecast for the planned batch size and the best one."""
+    planned = forecast.batches[0]
+    best = forecast.best
+    sentence = (
+        f"With epsilon {forecast.budget.epsilon:g} at every site, expect about {_percent(planned.gain_kept)} "
+        "(± 10 points) of the accuracy gain achieved without differential privacy"
+    )
+    if best is not planned:
+        epochs = f" and training.local_epochs = {best.local_epochs:g}" if best.local_epochs else ""
+        sentence += (
+            f"; expect {_percent(best.gain_kept)} with training.batch_size = {best.size}{epochs}, which takes "
+            f"{best.size // planned.size} times as long"
+        )
+    return f"{sentence}. All estimates assume a tuned learning rate."
+
+
+def private_json(forecast: PrivateForecast) -> dict[str, Any]:
+    """Return the forecast for JSON output."""
+    return {
+        "basis": "estimated",
+        "epsilon": forecast.budget.epsilon,
+        "delta": forecast.budget.delta,
+        "rounds": forecast.budget.rounds,
+        "best_batch_size": forecast.best.size,
+        "small_sites": list(forecast.small),
+        "batches": [
+            {
+                "batch_size": batch.size,
+                "local_epochs": batch.local_epochs or None,
+                "noise_least": batch.noise[0],
+                "noise_most": batch.noise[1],
+                "gain_kept": batch.gain_kept,
+                "training_seconds_round": batch.training_seconds or None,
+            }
+            for batch in forecast.batches
+        ],
+    }
+
+
 def _delta_of(budget: PrivacyPolicy, records: int) -> float:
     return max(MIN_DELTA, delta_of(budget, records))
 
@@ -242,3 +302,8 @@ def _fitted(costs: tuple[BudgetCost, ...]) -> UtilityCurve | None:
         kept = min(max(cost.kept, _LEAST), _MOST)
         halves.append(math.log(snr) - math.log(kept / (1 - kept)) / LORA.steepness)
     return UtilityCurve(math.exp(math.fsum(halves) / len(halves)), LORA.steepness)
+
+
+def _percent(share: float) -> str:
+    """Format as a whole percentage, because the value is an estimate."""
+    return f"{round(100 * share)} %"

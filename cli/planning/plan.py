@@ -17,8 +17,14 @@ from raflora.cli.manual import pages_folder
 from raflora.cli.planning.census import Census, ResolvedSites, sites_of
 from raflora.cli.planning.checkpoint_shapes import estimate_shapes, exact_shapes, image_tokens_note
 from raflora.cli.planning.cost import Links, PlanInputs, plan_federation
-from raflora.cli.planning.dp_forecast import TABLE, forecast_private, utility_curve_for
-from raflora.cli.planning.dp_screen import private_json, private_screen, private_sentence
+from raflora.cli.planning.dp_forecast import (
+    TABLE,
+    forecast_private,
+    private_json,
+    private_screen,
+    private_sentence,
+    utility_curve_for,
+)
 from raflora.cli.planning.footprint import DTYPE_BYTES, BaseFacts, StepSetting
 from raflora.cli.planning.gpu_choice import Gpu, choose_for_gpu
 from raflora.cli.planning.round_time import Cores

@@ -26,14 +26,7 @@ from raflora.cli.results.loading import (
     loading_lines,
     unknown_base,
 )
-from raflora.cli.results.origin import (
-    Origin,
-    PrivacySection,
-    origin_of,
-    privacy_section,
-    read_origin,
-    record_from,
-)
+from raflora.cli.results.origin import Origin, PrivacySection, origin_of, privacy_section, read_origin, record_from
 from raflora.cli.results.preprocessing import preprocessing_warnings, write_into_merged, write_template_with_defaults
 from raflora.cli.results.prompt_format import with_prompt_format
 from raflora.cli.results.report import ExportResult, Usage, as_json, lines_of
@@ -58,7 +51,7 @@ from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import Format
 from raflora.cli.support.site_model import adapter_in, best_in
-from raflora.cli.watching.rounds import list_rounds
+from raflora.cli.watching.listings import list_rounds
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.target_range import in_target_units
@@ -71,12 +64,7 @@ from raflora.common.version import software_version
 from raflora.v1 import status_pb2
 from raflora.worker.adapter_files.layer_names import published_name, renamed
 from raflora.worker.adapter_files.model_record import write_origin
-from raflora.worker.adapter_files.peft_format import (
-    WEIGHTS_FILE,
-    public_name,
-    read_peft_folder,
-    write_peft_folder,
-)
+from raflora.worker.adapter_files.peft_format import WEIGHTS_FILE, public_name, read_peft_folder, write_peft_folder
 from raflora.worker.config import ModelConfig
 
 if TYPE_CHECKING:

@@ -15,11 +15,7 @@ from pydantic import TypeAdapter, ValidationError
 from raflora.common.errors import ConfigError, InvalidRequest
 from raflora.common.reports.knowledge import Knowledge
 from raflora.common.reports.leakage import Findings, findings_from
-from raflora.common.reports.preprocessing import (
-    Preprocessing,
-    check_preprocessing,
-    preprocessing_from,
-)
+from raflora.common.reports.preprocessing import Preprocessing, check_preprocessing, preprocessing_from
 from raflora.common.reports.protection import PrivacyRecord, ProtectionSummary, SiteRecord
 from raflora.common.reports.report import Estimate
 from raflora.common.reports.retention import Retention

@@ -4,9 +4,7 @@ from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
-from raflora.cli.results.origin import (
-    Origin,
-)
+from raflora.cli.results.origin import Origin
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.reports.preprocessing import CHANGED, CHAT, CHAT_DEFAULT, PROMPT_FORMAT, TEMPLATE, UNREPORTED

@@ -11,11 +11,7 @@ from raflora.cli.results.card import CARD_FILE, CURVE_FILES
 from raflora.cli.results.llama_cpp.commands import ADAPTER_FILE, MERGED_FILE, MODELFILE
 from raflora.common.errors import ConfigError
 from raflora.worker.adapter_files.model_record import RECORD_FILE
-from raflora.worker.adapter_files.peft_format import (
-    CHAT_TEMPLATE_FILE,
-    CONFIG_FILE,
-    WEIGHTS_FILE,
-)
+from raflora.worker.adapter_files.peft_format import CHAT_TEMPLATE_FILE, CONFIG_FILE, WEIGHTS_FILE
 
 # Files from an earlier export that must be deleted: transformers would load a leftover adapter next to a model, and
 # would prefer a leftover single weights file to new shards.

@@ -12,25 +12,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter
 from rich.console import Console
 
-from raflora.cli.studies.resolution import (
-    BENCHMARKS,
-    POOLED_BENCHMARK,
-    RESULTS,
-    ExperimentOptions,
-    check_files,
-    pooled_benchmark,
-    resolve_experiment,
-)
+from raflora.cli.studies.resolution import BENCHMARKS, POOLED_BENCHMARK, RESULTS, check_files, pooled_benchmark
 from raflora.cli.studies.simulate import (
-    CACHE,
-    Arms,
-    Cache,
-    Data,
-    Jobs,
     OutputFormat,
-    Overrides,
-    Ray,
-    Seeds,
+    SimulationOptions,
     failures_text,
     run_with_progress,
     select_variant,
@@ -70,13 +55,7 @@ def compare(
     out: Annotated[Path | None, Parameter(help="The report's file or folder. Default: the results folder.")] = None,
     png: Annotated[Path | None, Parameter(help="The folder for plots. Default: pictures/ next to the report.")] = None,
     results: Annotated[Path | None, Parameter(help="The results folder of a simulation. Default: runs/NAME.")] = None,
-    jobs: Jobs = None,
-    ray: Ray = "",
-    data: Data = None,
-    seeds: Seeds = (),
-    arms: Arms = (),
-    set_: Overrides = (),
-    cache: Cache = CACHE,
+    options: SimulationOptions = SimulationOptions(),
     format: OutputFormat = "text",
 ) -> int:
     """Compare an experiment's arms in tables and plots.
@@ -106,25 +85,24 @@ def compare(
     out = out / REPORT_FILE if out is not None and out.is_dir() else out
     _check_output_paths(out, png)
     for name in experiments if benchmark else ():  # before hours are spent on the first ones
-        check_files(resolve_experiment(name, ExperimentOptions(seeds, arms, data, set_)))
+        check_files(options.resolve(name))
     console = stdout_console() if format == "text" else stderr_console()
     summaries = []
     comparisons = []
     for name in experiments:
         if Path(name).is_dir():
-            others = (results, jobs, data)
-            if seeds or arms or set_ or ray or any(each is not None for each in others) or cache != CACHE:
+            if results is not None or options != SimulationOptions():
                 raise ConfigError(
                     f"{name}: is a results folder; --results, --jobs, --ray, --data, --seeds, --arms, --set and "
                     "--cache apply only to an experiment that is simulated first"
                 )
             compared = _read(Path(name), baseline)
         else:
-            chosen = resolve_experiment(name, ExperimentOptions(seeds, arms, data, set_))
+            chosen = options.resolve(name)
             _check_baseline(chosen.config, baseline)
-            chosen = select_variant(chosen, ray)
+            chosen = select_variant(chosen, options.ray)
             folder = results or RESULTS / chosen.config.name
-            outcome = run_with_progress(chosen, folder, cache, jobs, console, ray=ray)
+            outcome = run_with_progress(chosen, folder, options, console)
             compared = _Comparison(chosen.config, outcome, folder, baseline)
         report = out or compared.folder / REPORT_FILE
         plots = png or report.parent / PLOTS_FOLDER

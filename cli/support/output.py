@@ -4,7 +4,6 @@ import json
 import math
 import sys
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Literal, Self
 
 from google.protobuf.json_format import MessageToDict
@@ -49,9 +48,7 @@ class LiveScreen:
             self._region.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         if self._console.is_terminal:
             self._region.stop()
 

@@ -55,11 +55,6 @@ def curve_point(summary: pb.RoundSummary) -> dict[str, Any]:
     }
 
 
-def round_seconds(summary: pb.RoundSummary) -> float:
-    """Return the time from the start of a round to the end of its evaluation."""
-    return summary.training_seconds + summary.aggregation_seconds + summary.evaluation_seconds
-
-
 def scores_in(metrics: Mapping[str, float]) -> tuple[str, float | None, float | None]:
     """Return the name of an evaluation's score (empty if it has none), the score and the loss."""
     return next((name for name in SCORES if name in metrics), ""), _share(metrics), _number(metrics, LOSS)

@@ -7,13 +7,11 @@ import json
 import sqlite3
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from itertools import islice
 from typing import Any
 
-from raflora.cli.web.curves import curve_point, json_number, round_seconds, scores_in
+from raflora.cli.web.curves import curve_point, json_number, scores_in
 from raflora.v1 import status_pb2 as pb
 
-RECENT = 10  # the number of rounds used to estimate the time left
 # Messages are stored serialized: a million of them can be written in 30 s, and few are ever read.
 _TABLES = """
 CREATE TABLE part (
@@ -62,7 +60,6 @@ class History:
 
     def __init__(self) -> None:
         self._points: dict[int, str] = {}  # JSON strings by round, in ascending order
-        self._seconds: dict[int, float] = {}
         self._totals: dict[str, Total] = {}
         self._newest = _round_key(pb.RoundSummary())
         self.revision = 0  # incremented on every change
@@ -89,16 +86,11 @@ class History:
         point = json.dumps(curve_point(summary), separators=(",", ":"))
         self._count(summary)
         self._points[summary.round] = point
-        self._seconds[summary.round] = round_seconds(summary)
         self._database.execute("BEGIN")
         self._database.executemany("INSERT OR REPLACE INTO part VALUES (?, ?, ?, ?)", self._parts_in(summary))
         self._database.execute("COMMIT")
         self._newest = _round_key(summary)
         self.revision += 1
-
-    def recent_seconds(self) -> list[float]:
-        """Return the durations of the most recent rounds."""
-        return list(islice(reversed(self._seconds.values()), RECENT))
 
     def points_after(self, number: int) -> str:
         """Return the chart data of all rounds after `number` as a JSON list."""

@@ -9,17 +9,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from raflora.cli.reports.metrics_text import baseline_verdict, gains_words, mean_scope, text_of
+from raflora.cli.reports.metrics_text import baseline_verdict, text_of
 from raflora.cli.support.formatting import named
 from raflora.cli.watching.gain_chart import gain_chart
-from raflora.cli.watching.summary import (
-    answers_in,
-    count_unreported_gains,
-    describe_change,
-    shown_forecast,
-    shown_reports,
-    shows_verdict,
-)
+from raflora.cli.watching.summary import answers_in, describe_change, shown_forecast, shown_reports, shows_verdict
 from raflora.cli.web.curves import curve_point, json_number
 from raflora.common.reports.retention import GLOBAL_ADAPTER, Retention
 from raflora.v1 import status_pb2 as pb
@@ -33,8 +26,8 @@ _UNAVAILABLE = frozenset({"lost", "left", "evicted", "revoked", "withdrawn"})
 _WAITING = frozenset({pb.PHASE_WAITING_FOR_SPEC, pb.PHASE_WAITING_FOR_CLIENTS})
 
 
-def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float]) -> dict[str, Any]:
-    """Return the data of the overview page. `recent_seconds` holds the total duration of each recent round."""
+def build_overview(status: pb.FederationStatus) -> dict[str, Any]:
+    """Return the data of the overview page."""
     conditions = [condition_of(assignment) for assignment in status.assignments]
     return {
         "answers": [_answer(*each) for each in answers_in(status).items()],
@@ -56,14 +49,10 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
         "head": status.head,
         "bases": status.bases,
         "exchanges_statistics": status.exchanges_statistics,
-        "phase": pb.Phase.Name(status.phase) if status.phase in pb.Phase.values() else "PHASE_UNSPECIFIED",
         "verdict": verdict_of(status, conditions),
         "explanation": status.explanation,
         "learning_rate": json_number(status.learning_rate),
-        "trend": {
-            "sentence": status.verdict.sentence,
-            "next_step": status.verdict.next_step if shows_verdict(status) else "",
-        },
+        "trend": status.verdict.sentence if status.verdict.next_step and shows_verdict(status) else "",
         "changes": [describe_change(change) for change in status.changes],
         "never_evaluated": status.verdict.never_evaluated,
         "discarded": _discarded_spans(status),
@@ -74,13 +63,13 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
         "num_rounds": status.num_rounds,
         "finished_rounds": status.last_round.round,
         "deadline_seconds": json_number(status.deadline_seconds),
-        "seconds_left": seconds_left(status, recent_seconds),
+        "seconds_left": _seconds_left(status),
         "states": dict(sorted(Counter(conditions).items(), key=lambda both: _ORDER[both[0]])),
         "sites": _most_urgent(status.assignments, conditions),
         "warnings": list(status.warnings),
         "forecast": shown_forecast(status),
-        "best": _best(status),
-        "gains": _gains(status),
+        "best": {"round": status.best.round} if status.HasField("best") else None,
+        "gains": asdict(gain_chart(status)) if status.HasField("gains") else None,
         "retention": _retention(status),
         "reports": [_report(report, status) for report in shown_reports(status)],
         "sent_by_sites": list(status.sent_by_sites),
@@ -127,16 +116,9 @@ def condition_of(assignment: pb.AssignmentStatus) -> str:
     return "working" if assignment.state == pb.ASSIGNMENT_STATE_WORKING else "waiting"
 
 
-def seconds_left(status: pb.FederationStatus, recent_seconds: Sequence[float]) -> float | None:
-    """Estimate the remaining time, from recent rounds if the coordinator does not. None if there is no estimate."""
-    if status.summary.waits_for_lost_site:
-        return None
-    if status.HasField("pace") and not status.paused:
-        return json_number(status.pace.seconds_left)
-    if status.has_finished or status.paused or not recent_seconds:
-        return None
-    rounds = status.num_rounds - status.last_round.round
-    return json_number(max(0, rounds) * sum(recent_seconds) / len(recent_seconds))
+def _seconds_left(status: pb.FederationStatus) -> float | None:
+    is_known = status.HasField("pace") and not (status.paused or status.summary.waits_for_lost_site)
+    return json_number(status.pace.seconds_left) if is_known else None
 
 
 def _answer(question: str, answer: pb.Answer) -> dict[str, Any]:
@@ -216,34 +198,3 @@ def _report(report: pb.MetricsReport, status: pb.FederationStatus) -> dict[str, 
 def _retention(status: pb.FederationStatus) -> list[str]:
     counts = status.summary.retention
     return list(Retention(tuple(counts.base), tuple(counts.kept)).sentences(GLOBAL_ADAPTER)) if counts.base else []
-
-
-def _gains(status: pb.FederationStatus) -> dict[str, Any] | None:
-    if not status.HasField("gains"):
-        return None
-    gains = status.gains
-    return {
-        "sites": gains.sites,
-        "better": gains.better,
-        "worse": gains.worse,
-        "silent": count_unreported_gains(status),
-        "mean": json_number(gains.mean),
-        "scope": mean_scope(gains),
-        "words": "".join(gains_words(gains, count_unreported_gains(status))),
-        "chart": asdict(gain_chart(status)),
-    }
-
-
-def _best(status: pb.FederationStatus) -> dict[str, Any] | None:
-    if not status.HasField("best"):
-        return None
-    best = status.best
-    return {
-        "round": best.round,
-        "metric": best.metric,
-        "value": json_number(best.value),
-        "source": best.source,
-        "examples": best.num_examples,
-        "since": best.evaluations_since,
-        "patience": best.patience,
-    }

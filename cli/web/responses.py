@@ -142,7 +142,7 @@ class Dashboard:
 
     def _now(self) -> str:
         board = self._board
-        overview = None if board.status is None else build_overview(board.status, board.history.recent_seconds())
+        overview = None if board.status is None else build_overview(board.status)
         return _as_json(
             {
                 "past": board.past,

@@ -12,11 +12,10 @@ from raflora.coordinator.federation.scores import are_comparable
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.transitions.changes import next_round
 from raflora.coordinator.manifest import Manifest, WarmStart, training_of
-from raflora.coordinator.watching.known_facts import counted_round
 from raflora.coordinator.watching.lost_sites import lost_site_advice
 from raflora.coordinator.watching.main_score import PERCENTAGES, MainScore, answer_scores, site_scores
 from raflora.coordinator.watching.participation import Pace, participation_in
-from raflora.coordinator.watching.quality import chance_title_of, plain_findings, title_of
+from raflora.coordinator.watching.quality import chance_title_of, counted_round, plain_findings, title_of
 from raflora.coordinator.watching.summary import summary_of
 from raflora.coordinator.watching.verdict import Trend, Verdict, verdict_of
 from raflora.v1 import status_pb2 as pb

@@ -3,11 +3,15 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS
 from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, STOPPED, VALID_JSON
+from raflora.common.reports.knowledge import Knowledge
 from raflora.common.reports.preprocessing import parts_in_words
 from raflora.common.reports.report import Estimate
 from raflora.common.telemetry.metric_names import BASELINES, LOSS, SCORES, WHOLE_ANSWERS
-from raflora.coordinator.federation.state import State
+from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.state import Client, State
+from raflora.coordinator.federation.transitions.scoring import is_scorer
 from raflora.coordinator.watching.answer import Answer, capitalized
 from raflora.coordinator.watching.main_score import (
     MIN_TEST_RECORDS,
@@ -19,7 +23,6 @@ from raflora.coordinator.watching.main_score import (
     scoring_of,
     site_scores,
 )
-from raflora.coordinator.watching.missing_score import scoring_obstacle
 from raflora.coordinator.watching.participation_words import named_sites
 
 _TITLES = {
@@ -59,6 +62,7 @@ _REFERENCES = {EXACT_MATCH: "short", FIELD_F1: "JSON", VALID_JSON: "JSON", ROUGE
 _FEWER_RECORDS = "Answers are scored on fewer records than the other figures, because each site takes a sample."
 _TOO_FEW_ANSWERS = "The score of the generated answers is therefore only among the further figures (`--more`)."
 _CONSTANT_ANSWER = "always giving the same answer"
+_AS_WRITTEN = "in the records' own wording. It can know far fewer in others, which a site tests with `data.questions`."
 
 
 def shown_score(state: State, evaluated: MainScore) -> MainScore:
@@ -118,6 +122,47 @@ def plain_findings(state: State, score: MainScore) -> list[str]:
     findings = (_success(score), *_doubts(score), *sites, *_caveats(state, score), *_prompt_parts(state))
     sentences = (_MEANINGS.get(score.rules.metric), direction, *findings)
     return [each for each in sentences if each and "`" not in each]
+
+
+def counted_round(state: State) -> RoundRecord | None:
+    """Return the result's round if its facts or questions were counted, or else, until the end, the latest such one."""
+    records = (state.record_of(state.result_round), *(() if state.has_finished else reversed(state.kept_history)))
+    return next((each for each in records if each and each.number and each.knowledge != Knowledge()), None)
+
+
+def knowledge_in(state: State) -> Knowledge:
+    """Return the counts of `counted_round`."""
+    return record.knowledge if (record := counted_round(state)) else Knowledge()
+
+
+def with_knowledge(quality: Answer, state: State, *, has_score: bool) -> Answer:
+    """Put any counts before the score."""
+    if (record := counted_round(state)) is None:
+        return quality
+    known = record.knowledge
+    how = _AS_WRITTEN if known.num_facts and not known.num_questions else "at the sites."
+    return replace(
+        quality,
+        headline=capitalized(known.in_words("the sites'")),
+        details=(f"Asked in round {record.number}, {how}", *(f"{quality.headline}.", *quality.details) * has_score),
+        needs_attention=(has_score and quality.needs_attention) or (state.has_finished and known.is_poor),
+    )
+
+
+def scoring_obstacle(state: State) -> str:
+    """Return why the sites that have joined cannot score the answers, with a remedy. Empty if they can."""
+    rules = state.known_rules
+    sites = list(state.enrolled_to_train)
+    if not (rules.scores_answers and sites) or rules.stopping.is_central:
+        return ""
+    scorers = [site for site in sites if is_scorer(state, site)]
+    others = [site for site in sites if site not in scorers]
+    num_organizations = len({site.profile.organisation or site.client_id for site in scorers})
+    needed = rules.min_organisations if rules.masks_updates and rules.sums_reports else 1
+    if num_organizations >= max(1, needed) or not others:
+        return ""
+    found = f"a secure sum needs {needed} organizations, and only {num_organizations} can score them"
+    return f"{found if scorers else 'no site can score them'}. {' '.join(_remedies(state, others))}"
 
 
 def _explanations(state: State, score: MainScore, *, has_head: bool) -> Iterator[str]:
@@ -316,3 +361,20 @@ def _figure(score: MainScore, value: float) -> str:
     if score.rules.metric in (ROUGE_L, FIELD_F1):
         return f"{value:.2f}"
     return f"{value:,.0f}" if 1e3 <= abs(value) < 1e12 else f"{value:.4g}"
+
+
+def _remedies(state: State, sites: list[Client]) -> list[str]:
+    """A site does not say why it offers no score, but its number of test records may show it."""
+    small = {site.client_id for site in sites if 0 < site.profile.num_eval_examples < MIN_CLASS_RECORDS}
+    found = []
+    if small:
+        remedy = "" if state.has_finished else ": restart the worker there with `--set data.test=NEW_RECORDS`"
+        found.append(f"There are fewer than {MIN_CLASS_RECORDS} test records at {named_sites(state, small)}{remedy}.")
+    if rest := {site.client_id for site in sites} - small:
+        found.append(
+            f"At {named_sites(state, rest)}, the test records are too few or have no answers, or "
+            "`policy.may_send_answer_scores` is off."
+        )
+    if state.has_finished:  # the scoring is not repeated
+        found.append("A site can score answers by itself with `raflora predict STATE_DIR NEW_RECORDS`.")
+    return found

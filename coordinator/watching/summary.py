@@ -24,10 +24,8 @@ from raflora.coordinator.federation.state import Membership, Phase, State
 from raflora.coordinator.manifest import Manifest, recipe_of
 from raflora.coordinator.watching.answer import Answer, capitalized
 from raflora.coordinator.watching.held_rank import held_rank, held_rank_sentence
-from raflora.coordinator.watching.known_facts import knowledge_in, with_knowledge
 from raflora.coordinator.watching.lost_sites import lost_site_advice
 from raflora.coordinator.watching.main_score import MainScore, main_score
-from raflora.coordinator.watching.missing_score import scoring_obstacle
 from raflora.coordinator.watching.participation import Pace, participation_in
 from raflora.coordinator.watching.participation_words import (
     absence_headline,
@@ -39,7 +37,15 @@ from raflora.coordinator.watching.participation_words import (
     sample_sentences,
 )
 from raflora.coordinator.watching.private_quality import REMEDIES
-from raflora.coordinator.watching.quality import chance_title_of, quality_of, shown_score, trivial_answers
+from raflora.coordinator.watching.quality import (
+    chance_title_of,
+    knowledge_in,
+    quality_of,
+    scoring_obstacle,
+    shown_score,
+    trivial_answers,
+    with_knowledge,
+)
 from raflora.coordinator.watching.verdict import Trend, Verdict, ended_too_early
 
 _ALARMS = (leakage.Verdict.LEAKS, leakage.Verdict.REVIEW)

@@ -28,10 +28,10 @@ from raflora.coordinator.federation.scores import (
 )
 from raflora.coordinator.federation.state import RECENT_ROUNDS, State
 from raflora.coordinator.global_adapter.merging import train_loss_of
-from raflora.coordinator.watching.known_facts import counted_round, knowledge_in
 from raflora.coordinator.watching.main_score import answer_scores, score_in
 from raflora.coordinator.watching.participation_words import named_sites
 from raflora.coordinator.watching.private_quality import noised_score
+from raflora.coordinator.watching.quality import counted_round, knowledge_in
 
 MIN_VALUES = 3
 _MAX_VALUES = 50  # the latest ones; a status is built often

@@ -60,14 +60,7 @@ from raflora.worker.trainer.tasks.language.causal import pieces_of
 from raflora.worker.trainer.tasks.record_scores import linearized
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.time_limit import StopInTime
-from raflora.worker.trainer.training import (
-    Pruning,
-    TrainerCache,
-    TrainingOptions,
-    WorkOutcome,
-    evaluate,
-    train,
-)
+from raflora.worker.trainer.training import Pruning, TrainerCache, TrainingOptions, WorkOutcome, evaluate, train
 
 
 @dataclass(frozen=True)

@@ -11,13 +11,7 @@ from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import digest_of
 from raflora.common.modes import Protection
 from raflora.coordinator.federation.events import Event
-from raflora.coordinator.federation.requests import (
-    Claim,
-    Outcome,
-    Request,
-    SubmitUpdate,
-    Tick,
-)
+from raflora.coordinator.federation.requests import Claim, Outcome, Request, SubmitUpdate, Tick
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, Update
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.step import step

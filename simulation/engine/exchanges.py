@@ -20,31 +20,15 @@ from raflora.common.lora.statistics_file import (
 )
 from raflora.common.secure_aggregation.wide_sum import from_wide_words, to_wide_words
 from raflora.common.telemetry.metric_names import LOSS
-from raflora.coordinator.federation.requests import (
-    AbortRound,
-    Claim,
-    PublishHead,
-    SubmitEvaluation,
-)
+from raflora.coordinator.federation.requests import AbortRound, Claim, PublishHead, SubmitEvaluation
 from raflora.coordinator.federation.rounds import Evaluation, OpenRound
 from raflora.coordinator.federation.step import SumStatistics, pending
 from raflora.coordinator.global_adapter.head_exchange import NoHead, publication, solve_head, summed
 from raflora.coordinator.moments_and_sketches.data_bases import mean_sketch, unmasked_sketch, with_bases
 from raflora.coordinator.settings_rules import counts_facts
-from raflora.simulation.clients.local_work import (
-    EvaluationSet,
-    SketchTask,
-    SketchWork,
-    StatisticsTask,
-    StatisticsWork,
-)
+from raflora.simulation.clients.local_work import EvaluationSet, SketchTask, SketchWork, StatisticsTask, StatisticsWork
 from raflora.simulation.data.population import SimulatedClient
-from raflora.simulation.engine.driver import (
-    DIVERGENCES,
-    Driver,
-    RoundCallbacks,
-    failure_reason,
-)
+from raflora.simulation.engine.driver import DIVERGENCES, Driver, RoundCallbacks, failure_reason
 from raflora.simulation.engine.secure_sum import secure_sketch_sum
 
 

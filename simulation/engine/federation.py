@@ -53,14 +53,7 @@ from raflora.coordinator.global_adapter.noised_sums import after_head_sum, step_
 from raflora.coordinator.global_adapter.server_momentum import momentum_of
 from raflora.coordinator.settings_rules import counts_facts, rules_of
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
-from raflora.simulation.clients.local_work import (
-    BaseChange,
-    LocalTask,
-    LocalUpdate,
-    ParallelWork,
-    SumTask,
-    SumWork,
-)
+from raflora.simulation.clients.local_work import BaseChange, LocalTask, LocalUpdate, ParallelWork, SumTask, SumWork
 from raflora.simulation.data.partition import seeded_generator
 from raflora.simulation.engine.base_change import accumulated, base_content, change_bytes, report_on_model
 from raflora.simulation.engine.drift import Drifts, drifts_content, momenta_content, next_drifts

@@ -7,7 +7,7 @@ from raflora.simulation.clients.custom_work import CustomScriptWork
 from raflora.simulation.clients.local_work import LocalWork
 from raflora.simulation.clients.torch_work import load_work
 from raflora.simulation.data.prepare import PreparedExperiment
-from raflora.simulation.engine.run import OnProgress, RunResources, execute_run
+from raflora.simulation.engine.run import ModelAndData, OnProgress, RunResources, execute_run
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import RunRow
 from raflora.simulation.schedule import RunPlan
@@ -31,21 +31,22 @@ def execute_on_model(
 def run_resources(run: RunPlan, prepared: PreparedExperiment, work: LocalWork | None = None) -> RunResources:
     """Return the resources that all runs on this model and data share."""
     return RunResources(
-        model=base_model_of(run.experiment, prepared),
+        **vars(describe(run.experiment, prepared)),
+        work=lambda rank: work_of(run.experiment, prepared, lora_rank=rank) if work is None else work,
+    )
+
+
+def describe(experiment: ExperimentConfig, prepared: PreparedExperiment) -> ModelAndData:
+    """Describe the model as a coordinator would have it, and the data without their examples."""
+    # The prepared task is always one of those that a coordinator accepts in a manifest.
+    model = {"base_model": experiment.model.path, "task": prepared.task, "labels": prepared.labels}
+    return ModelAndData(
+        model=BaseModelConfig.model_validate(model),
         target_modules=prepared.target_modules,
         modules_to_save=prepared.modules_to_save,
         train_labels=prepared.train_labels.tolist(),
         train_groups=prepared.train_groups,
         contents=prepared.contents,
-        work=lambda rank: work_of(run.experiment, prepared, lora_rank=rank) if work is None else work,
-    )
-
-
-def base_model_of(experiment: ExperimentConfig, prepared: PreparedExperiment) -> BaseModelConfig:
-    """Return the base model settings as a coordinator would have them."""
-    # The prepared task is always one of those that a coordinator accepts in a manifest.
-    return BaseModelConfig.model_validate(
-        {"base_model": experiment.model.path, "task": prepared.task, "labels": prepared.labels}
     )
 
 

@@ -48,8 +48,8 @@ SETTINGS_FORMAT = 2
 
 
 @dataclass(frozen=True)
-class RunResources:
-    """The model and data of a run, which depend on neither the seed nor the method."""
+class ModelAndData:
+    """The description of a run's model and data, which depend on neither the seed nor the method."""
 
     model: BaseModelConfig
     target_modules: tuple[str, ...]
@@ -57,6 +57,12 @@ class RunResources:
     train_labels: Sequence[int]
     train_groups: Sequence[str] | None
     contents: InputDigests
+
+
+@dataclass(frozen=True)
+class RunResources(ModelAndData):
+    """A run's model and data, and the means to train on them."""
+
     work: Callable[[int], LocalWork]  # loads the base model for ranks up to the given one
 
 

@@ -273,7 +273,7 @@ def _execute_job(slot: _TrainerSlot, job: Job, known: dict[str, Loaded]) -> Any:
         if isinstance(loaded, Exception):
             return loaded
         first = known.setdefault(load.material, loaded)
-        if (loaded.contents, loaded.base_model_digest) != (first.contents, first.base_model_digest):
+        if (loaded.described.contents, loaded.base_model_digest) != (first.described.contents, first.base_model_digest):
             raise TrainerMismatch("its base model, data or library versions differ from those of the first trainer")
         slot.material = load.material
         slot.rank = load.rank

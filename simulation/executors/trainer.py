@@ -19,14 +19,9 @@ from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.settings import disable_native_jit
 from raflora.common.version import software_version
 from raflora.coordinator.aggregation.round import blas
-from raflora.coordinator.config import BaseModelConfig
-from raflora.simulation.clients.local_work import (
-    BaseChange,
-    LocalTask,
-    SumTask,
-)
-from raflora.simulation.data.contents import InputDigests
+from raflora.simulation.clients.local_work import BaseChange, LocalTask, SumTask
 from raflora.simulation.data.feature_files import EncodingCallback
+from raflora.simulation.engine.run import ModelAndData
 from raflora.simulation.executors.inputs import Input, MissingInputs, store_input, with_inputs
 from raflora.simulation.executors.resources import ExperimentPaths, ResourceCache, describe_error, resource_key
 from raflora.simulation.experiment import ExperimentConfig
@@ -106,12 +101,7 @@ TrainerRequest: TypeAlias = (
 class Loaded:
     """The description of the model and data that a run needs. The examples stay with the trainers."""
 
-    model: BaseModelConfig
-    target_modules: tuple[str, ...]
-    modules_to_save: tuple[str, ...]
-    train_labels: Sequence[int]
-    train_groups: Sequence[str] | None
-    contents: InputDigests
+    described: ModelAndData
     spec: AdapterSpec
     base_model_digest: str
 
@@ -175,15 +165,6 @@ class Trainer:
             return found
         prepared = self._materials.prepared(experiment, found)
         self._work = self._materials.work(experiment, found)
-        from raflora.simulation.engine.play import base_model_of  # noqa: PLC0415 - imports torch, which is loaded by now
+        from raflora.simulation.engine.play import describe  # noqa: PLC0415 - imports torch, which is loaded by now
 
-        return Loaded(
-            model=base_model_of(experiment, prepared),
-            target_modules=prepared.target_modules,
-            modules_to_save=prepared.modules_to_save,
-            train_labels=prepared.train_labels.tolist(),
-            train_groups=prepared.train_groups,
-            contents=prepared.contents,
-            spec=self._work.spec,
-            base_model_digest=self._work.base_model_digest,
-        )
+        return Loaded(describe(experiment, prepared), self._work.spec, self._work.base_model_digest)

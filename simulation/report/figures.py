@@ -27,15 +27,7 @@ from raflora.simulation.report.plotting import (
 )
 from raflora.simulation.report.summary import energy_above
 from raflora.simulation.report.tables import MEBI
-from raflora.simulation.results import (
-    WITHOUT_FEDERATION,
-    GainRow,
-    PartitionRow,
-    Results,
-    RoundRow,
-    RunKey,
-    RunRow,
-)
+from raflora.simulation.results import WITHOUT_FEDERATION, GainRow, PartitionRow, Results, RoundRow, RunKey, RunRow
 from raflora.simulation.schedule import FINISHED
 
 _WIDE = 7.6
@@ -122,8 +114,7 @@ def accuracy_over_rounds(material: PlotData) -> Plot:
     figure, (axis,) = new_figure(_WIDE, _HIGH)
 
     def curve(run: RunRow) -> Mapping[float, float]:
-        found = material.test.get(run.key, {})
-        return {number: 100 * accuracy for (number, rank), accuracy in found.items() if rank == run.global_rank}
+        return {number: 100 * accuracy for number, accuracy in _full_rank(material, run).items()}
 
     ends = _curves(axis, material, material.merged, curve)
     set_round_axis(axis, material.last_round)
@@ -258,13 +249,8 @@ def accuracy_against_download(material: PlotData) -> Plot:
     def curve(run: RunRow) -> Mapping[float, float]:
         sent = accumulate(row.download_bytes for row in material.rounds.get(run.key, ()))
         numbers = (row.round for row in material.rounds.get(run.key, ()))
-        so_far = dict(zip(numbers, sent, strict=True))
-        found = material.test.get(run.key, {})
-        return {
-            number: so_far[number] / MEBI
-            for number, rank in found
-            if rank == run.global_rank and so_far.get(number, 0) > 0
-        }
+        so_far: dict[float, int] = dict(zip(numbers, sent, strict=True))
+        return {number: so_far[number] / MEBI for number in _full_rank(material, run) if so_far.get(number, 0) > 0}
 
     ends = []
     for arm in material.arms:

@@ -18,8 +18,8 @@ from object_store import BUCKET, object_store
 from structlog.testing import capture_logs
 
 from raflora.cli.support.connection import Connection
-from raflora.cli.watching.rounds import list_rounds
-from raflora.cli.watching.rounds import rounds as print_rounds
+from raflora.cli.watching.listings import list_rounds
+from raflora.cli.watching.listings import rounds as print_rounds
 from raflora.common.changes.replica import PatchLayout, ReplicaLayout, first_replica
 from raflora.common.changes.upload import encode_change
 from raflora.common.errors import AdapterMismatch, InvalidRequest, NormTooLarge, TooBusy, WrongSize

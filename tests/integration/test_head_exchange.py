@@ -127,7 +127,7 @@ async def test_the_head_is_frozen_for_an_older_worker_and_recomputed_for_a_late_
         console.print(status_screen(during), status_screen(between))
     assert "round 1/2  preparing  collecting head statistics before round 1: 0 of 1 sites" in screen.get()
     assert "Head: computed from the statistics of 2 sites and frozen; every class has records" in screen.get()
-    assert build_overview(between, ())["head"] == between.head
+    assert build_overview(between)["head"] == between.head
 
 
 async def test_a_rollback_keeps_a_late_joiner_in_the_head(tmp_path: Path) -> None:

@@ -35,7 +35,7 @@ async def test_withheld_figures_are_missing_and_the_status_says_first_that_nothi
     assert "loss -" in screen
     assert {last["train_loss"], last["eval_loss"], last["accuracy"], last["contributions"][0]["train_loss"]} == {None}
     assert {curve_point(status.last_round)[name] for name in ("train_loss", "loss", "score")} == {None}
-    assert build_overview(status, ())["verdict"]["words"] == "Finished, but never evaluated"
+    assert build_overview(status)["verdict"]["words"] == "Finished, but never evaluated"
 
 
 async def test_after_a_rollback_the_score_is_that_of_the_restored_adapter(tmp_path, capsys):
@@ -51,4 +51,4 @@ async def test_after_a_rollback_the_score_is_that_of_the_restored_adapter(tmp_pa
         forward = await observer.see()
     assert "accuracy 78.9 %" in screen
     assert "89.5" not in screen
-    assert [build_overview(each, ())["discarded"] for each in (back, forward)] == [[(2, 3)], [(3, 3)]]
+    assert [build_overview(each)["discarded"] for each in (back, forward)] == [[(2, 3)], [(3, 3)]]

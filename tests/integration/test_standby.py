@@ -33,8 +33,8 @@ from raflora.cli.diagnosis.coordinator import check_coordinator
 from raflora.cli.diagnosis.network import Target, check_connections
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import ExitCode
-from raflora.cli.watching.clients import list_clients
 from raflora.cli.watching.health import health
+from raflora.cli.watching.listings import list_clients
 from raflora.common.errors import DatabaseAway, NotLeader, RafloraError, TooBusy, Unavailable
 from raflora.common.settings import RESTART_VARIABLE
 from raflora.common.system.failpoints import arm

@@ -100,16 +100,8 @@ def test_screens_and_metrics_show_the_gains() -> None:
     readings = {reading.name: reading for reading in readings_of(status)}
     assert readings["raflora_gain_clients"].values == {("better",): 1, ("worse",): 1, ("unclear",): 1}
 
-    assert build_overview(status, ())["gains"] == {
-        "sites": 3,
-        "better": 1,
-        "worse": 1,
-        "silent": 5,
-        "mean": 0.0167,
-        "scope": "",
-        "words": "+1.7 points; 1 of 3 sites better, 1 worse, 1 inconclusive, 5 more did not report",
-        "chart": {"caption": f"{line}, 5 more did not report", "bars": (), "zero": 0, "scale": ""},
-    }
+    chart = {"caption": f"{line}, 5 more did not report", "bars": (), "zero": 0, "scale": ""}
+    assert build_overview(status)["gains"] == chart
 
 
 def status_with(*gains: Gain) -> pb.FederationStatus:
@@ -139,7 +131,7 @@ def test_the_chart_counts_the_sites_that_it_leaves_out_and_names_another_metric(
     assert [bar.figure for bar in chart.bars[:2]] == ["+10.0 ± 5.0 f1", "+10.0 ± 5.0"]
     assert len(chart.bars) == MAX_BARS
     assert chart.caption.endswith("8 of 8 sites better. The 6 smallest gains")
-    assert build_overview(pb.FederationStatus(), ())["gains"] is None
+    assert build_overview(pb.FederationStatus())["gains"] is None
 
     told = pb.ClientSummary(client_id="ada", gain=pb.Gain(**asdict(GAIN)))
     silent = pb.ClientSummary(client_id="bob")

@@ -22,7 +22,7 @@ from raflora.coordinator.federation.rounds import Evaluation, RoundRecord
 from raflora.coordinator.federation.rules import StoppingRules
 from raflora.coordinator.federation.scores import best_after
 from raflora.coordinator.servicers.reports_view import report_message
-from raflora.coordinator.watching.model_quality import baseline_warning
+from raflora.coordinator.watching.warnings import baseline_warning
 from raflora.worker.agent.personalization.selection import Outcomes, is_better_baseline
 from raflora.worker.trainer.tasks.record_scores import class_scores
 

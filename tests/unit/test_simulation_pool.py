@@ -17,11 +17,11 @@ from raflora.coordinator.federation.events import AdapterPublished
 from raflora.simulation.clients.local_work import LocalTask
 from raflora.simulation.data.contents import InputDigests
 from raflora.simulation.data.feature_files import EncodingCallback
-from raflora.simulation.engine.run import RunProgress, execute_run
+from raflora.simulation.engine.run import ModelAndData, RunProgress, execute_run
 from raflora.simulation.executors.pool import MAX_DEATHS, MAX_FAILED_STARTS, Device, Job, NodeView, Pool, TrainerLost
 from raflora.simulation.executors.resources import ExperimentPaths
+from raflora.simulation.executors.run_threads import PooledWork
 from raflora.simulation.executors.trainer import Load, Loaded, MapFunction, Trainer, TrainerRequest
-from raflora.simulation.executors.work import PooledWork
 from raflora.simulation.results import RunRow, read_results
 from raflora.simulation.runner import RunsFailed, run_experiment
 from raflora.simulation.schedule import RunPlan, first_plans
@@ -42,7 +42,9 @@ class PointsTrainer(Trainer):
         material = material_on(self._work)
         labels = self._work.train_labels
         digest = self._work.base_model_digest
-        return Loaded(material.model, ("dense",), (), labels, None, self._contents, self._work.spec, digest)
+        return Loaded(
+            ModelAndData(material.model, ("dense",), (), labels, None, self._contents), self._work.spec, digest
+        )
 
     def ask(self, order: TrainerRequest, _: EncodingCallback = lambda *_: None) -> Any:
         self._left -= 1

@@ -22,7 +22,7 @@ from raflora.common.reports.combined_metrics import combined_metrics
 from raflora.common.reports.counting import count_label_sets
 from raflora.common.reports.counts import CountLimits, add_counts, decode_counts, encode_counts
 from raflora.common.reports.report import report_of
-from raflora.coordinator.watching.model_quality import _shortfall
+from raflora.coordinator.watching.warnings import _shortfall
 from raflora.worker.agent.personalization.pipeline import Gain
 from raflora.worker.agent.personalization.scheduler import gain_fractions
 from raflora.worker.agent.personalization.selection import Adapter as Kept

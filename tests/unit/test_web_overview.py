@@ -17,7 +17,7 @@ def test_sites_that_need_attention_come_first() -> None:
     status.assignments.add(client_id="cyd", state=pb.ASSIGNMENT_STATE_WORKING, activity="lost")
     status.assignments.add(client_id="dan", state=pb.ASSIGNMENT_STATE_FAILED, last_failure="out of memory")
     status.assignments.add(client_id="eve", state=pb.ASSIGNMENT_STATE_WAITING, late=True)
-    seen = build_overview(status, [])
+    seen = build_overview(status)
     assert [(site["id"], site["state"]) for site in seen["sites"]] == [
         ("dan", "failed"),
         ("cyd", "lost"),
@@ -36,28 +36,30 @@ def test_every_state_that_needs_attention_has_a_color() -> None:
 def test_of_many_sites_the_first_hundred_are_shown_and_all_are_counted() -> None:
     status = training()
     status.assignments.extend(pb.AssignmentStatus(client_id=f"site-{i}") for i in range(MAX_SHOWN))
-    seen = build_overview(status, [])
+    seen = build_overview(status)
     assert len(seen["sites"]) == MAX_SHOWN
     assert sum(seen["states"].values()) == MAX_SHOWN + 2
 
 
 def test_the_verdict_follows_from_what_needs_attention() -> None:
     status = training()
-    assert build_overview(status, [])["verdict"]["kind"] == "look"  # bob is late
+    assert build_overview(status)["verdict"]["kind"] == "look"  # bob is late
     del status.warnings[:]
-    assert build_overview(status, [])["verdict"] == {"kind": "well", "words": "Going well"}
+    assert build_overview(status)["verdict"] == {"kind": "well", "words": "Going well"}
     status.assignments[0].late = True
-    assert build_overview(status, [])["verdict"]["words"] == "Running with sites missing"
+    assert build_overview(status)["verdict"]["words"] == "Running with sites missing"
     status.paused = True
-    assert build_overview(status, [])["verdict"]["words"] == "Paused"
-    assert build_overview(finished(), [])["verdict"]["kind"] == "done"
+    assert build_overview(status)["verdict"]["words"] == "Paused"
+    assert build_overview(finished())["verdict"]["kind"] == "done"
 
 
-def test_the_time_left_is_estimated_from_the_last_rounds() -> None:
-    status = training(round=11)  # of 20, so ten are to come
-    assert build_overview(status, [])["seconds_left"] is None
-    assert build_overview(status, [10.0, 14.0])["seconds_left"] == 120.0
-    assert build_overview(finished(), [10.0])["seconds_left"] is None
+def test_the_time_left_is_the_estimate_of_the_coordinator() -> None:
+    status = training()
+    assert build_overview(status)["seconds_left"] is None
+    status.pace.seconds_left = 120.0
+    assert build_overview(status)["seconds_left"] == 120.0
+    status.paused = True
+    assert build_overview(status)["seconds_left"] is None
 
 
 def test_of_many_sites_a_round_keeps_the_range() -> None:

@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from raflora.cli.run.terminal.log_file import FILE_NAME, LogFile
 from raflora.cli.run.terminal.progress import ProgressLine, after_event, after_report
-from raflora.cli.run.terminal.screen import WorkerScreen
+from raflora.cli.run.terminal.screen import LOG_FILE, LogFile, WorkerScreen
 from raflora.worker.agent.personalization.gain import Gain, result_table
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.trainer_protocol import ProgressMade
@@ -44,9 +43,9 @@ def test_a_warning_is_shown_as_text_and_the_file_gets_no_record(screen, shown, t
     for piece in (logged("submitted", round=1), warning[:20], warning[20:], "ValueError: John Roe\n"):
         screen.take_output(piece)
     assert shown.getvalue() == "! unknown labels (records 2): [red]Jane\ufffd[2J Doe\nValueError: John Roe\n"
-    submitted, unknown = (" ".join(line.split()) for line in (tmp_path / FILE_NAME).read_text().splitlines())
+    submitted, unknown = (" ".join(line.split()) for line in (tmp_path / LOG_FILE).read_text().splitlines())
     assert (submitted, unknown) == ("[info ] submitted round=1", "[warning ] unknown labels records=2")
-    assert (tmp_path / FILE_NAME).stat().st_mode & 0o777 == 0o600
+    assert (tmp_path / LOG_FILE).stat().st_mode & 0o777 == 0o600
 
 
 def test_the_log_keeps_its_latest_lines_in_two_bounded_files(tmp_path: Path) -> None:
@@ -54,11 +53,11 @@ def test_the_log_keeps_its_latest_lines_in_two_bounded_files(tmp_path: Path) -> 
         for number in range(50):
             file.write({"event": "submitted", "level": "info", "round": number})
     assert [path.stat().st_size <= 200 for path in tmp_path.iterdir()] == [True, True]
-    assert (tmp_path / FILE_NAME).read_text().endswith("round=49\n")
+    assert (tmp_path / LOG_FILE).read_text().endswith("round=49\n")
 
 
 def test_a_log_that_cannot_be_written_is_reported_once(screen, shown, tmp_path) -> None:
-    (tmp_path / FILE_NAME).mkdir()
+    (tmp_path / LOG_FILE).mkdir()
     screen.take_output(logged("submitted") * 2)
     assert shown.getvalue().count("cannot be written") == 1
 

@@ -1,4 +1,7 @@
-"""A worker's display in a terminal: one progress line, the warnings above it, and the result at the end."""
+"""A worker's display in a terminal: one progress line, the warnings above it, the result at the end, and a log file.
+
+The log file is bounded in size, and never holds a record's text.
+"""
 
 import json
 import logging
@@ -7,6 +10,9 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
+from io import TextIOWrapper
+from logging.handlers import RotatingFileHandler
+from pathlib import Path
 
 import structlog
 from rich.console import Console, RenderableType
@@ -16,8 +22,7 @@ from rich.table import Column
 from rich.text import Text
 
 from raflora.cli.run.terminal import progress
-from raflora.cli.run.terminal.log_file import FILE_NAME, LogFile
-from raflora.cli.run.terminal.progress import Event, ProgressLine
+from raflora.cli.run.terminal.progress import Event, ProgressLine, is_problem
 from raflora.cli.support.formatting import plain, plain_lines
 from raflora.cli.support.output import stderr_console
 from raflora.cli.watching.evaluation_screen import value_of
@@ -33,6 +38,35 @@ _STEPS_WIDTH = 11
 _TIME_WIDTH = 8
 _REFRESHES_PER_SECOND = 4
 _MAX_LINE_CHARACTERS = 1 << 20  # of the trainer's output; a longer line is shown in pieces
+LOG_FILE = "worker.log"
+MAX_LOG_BYTES = 4 << 20  # of the file, and of the one before it
+_OWN_WORDS = frozenset({"event", "level", "timestamp", "client", "federation", "role", "reason", "task", "how"})
+
+
+class LogFile(RotatingFileHandler):
+    """The file in the state folder, with the lines of the text log."""
+
+    def __init__(self, state_dir: Path, max_bytes: int = MAX_LOG_BYTES) -> None:
+        super().__init__(state_dir / LOG_FILE, maxBytes=max_bytes, backupCount=1, encoding="utf-8", delay=True)
+        self._renderer = structlog.dev.ConsoleRenderer(colors=False)
+        self.failure = ""  # why a line could not be written
+
+    def write(self, event: Event) -> None:
+        """Append an event. The texts in a warning's fields can quote a record, so only its numbers are kept."""
+        kept = {
+            key: value
+            for key, value in event.items()
+            if not is_problem(event) or key in _OWN_WORDS or isinstance(value, int | float)
+        }
+        self.handle(logging.makeLogRecord({"msg": self._renderer(None, "", kept)}))
+
+    def handleError(self, record: logging.LogRecord) -> None:  # noqa: ARG002 (logging's interface)
+        """Remember the failure, in place of a traceback for every line."""
+        self.failure = f"{self.baseFilename} cannot be written"
+
+    def _open(self) -> TextIOWrapper:
+        descriptor = os.open(self.baseFilename, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        return open(descriptor, "a", encoding="utf-8", errors="replace")
 
 
 def wants_screen(config: WorkerConfig) -> bool:
@@ -47,7 +81,7 @@ def worker_screen(config: WorkerConfig) -> Iterator[None]:
     root = logging.getLogger()
     before = root.handlers
     with closing(WorkerScreen(stderr_console(), LogFile(config.state_dir))) as screen, displaying(screen):
-        screen.say(f"log         {config.state_dir / FILE_NAME}")
+        screen.say(f"log         {config.state_dir / LOG_FILE}")
         root.handlers = [screen]
         try:
             with screen.bar:

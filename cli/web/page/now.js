@@ -4,7 +4,7 @@ import { choicesFor, energyChart, scoreCharts } from "./curves.js";
 import { el, said } from "./dom.js";
 import { dataHint, resultCards } from "./reports.js";
 import { summaryCards } from "./summary.js";
-import { bytes, capital, count, counted, decimals, methodAndRank, metric, seconds } from "./words.js";
+import { bytes, capital, count, decimals, methodAndRank, seconds } from "./words.js";
 
 export function nowView(state) {
   const { glance, trouble } = state;
@@ -29,8 +29,6 @@ export function nowView(state) {
 function verdict(glance, isOld) {
   const { kind, words } = glance.verdict;
   const finished = glance.finished_rounds;
-  const hasSummary = glance.answers.length > 0; // a coordinator of an earlier release sends none
-  const nextStep = hasSummary ? "" : ` Next step: ${glance.trend.next_step}.`;
   const explanation = said(capital(glance.explanation.replace(/^finished: /, ""))); // the badge says that
   return el(
     "section",
@@ -38,15 +36,13 @@ function verdict(glance, isOld) {
     el("p", { class: isOld ? "badge" : `badge ${glance.never_evaluated || glance.answers[0]?.needs_attention ? "look" : kind}` }, isOld ? `Last seen: ${words.toLowerCase()}` : words),
     el("h1", {}, kind === "done" ? explanation : `Round ${glance.round} of ${glance.num_rounds}`),
     kind !== "done" && el("p", { class: "lead" }, explanation),
-    glance.trend.next_step && el("p", { id: "trend" }, said(`${capital(glance.trend.sentence)}.${nextStep}`)),
+    glance.trend && el("p", { id: "trend" }, said(`${capital(glance.trend)}.`)),
     kind !== "done" && el("progress", { max: glance.num_rounds, value: finished, "aria-label": `${finished} of ${glance.num_rounds} rounds are finished` }),
     facts([
       kind !== "done" && ["Time left", glance.seconds_left === null ? "not known yet" : `about ${seconds(glance.seconds_left)}`],
       glance.deadline_seconds > 0 && [glance.exchanges_statistics ? "This exchange ends within" : "Next deadline in", seconds(glance.deadline_seconds)],
       kind !== "done" && ["Sites connected", `${count(glance.connected)} of ${count(glance.known)}`],
       kind !== "done" && glance.learning_rate > 0 && ["Learning rate", String(Number(glance.learning_rate.toPrecision(3)))],
-      glance.best && !hasSummary && [`Best so far: round ${glance.best.round}`, `${metric(glance.best.metric, glance.best.value)} ${glance.best.metric.replaceAll("_", " ")}${glance.best.examples ? ` on ${counted(glance.best.examples, "example")}` : ""}`],
-      glance.gains && !hasSummary && ["Gain over local-only training", glance.gains.words],
     ]),
   );
 }

@@ -8,13 +8,6 @@ import { resultCards } from "./reports.js";
 import { caution } from "./summary.js";
 import { bytes, capital, count, counted, methodAndRank, NOTHING } from "./words.js";
 
-// For a coordinator of an earlier release, which does not list what it asks for.
-const SENT = [
-  "trained LoRA factors, a core matrix per layer, or both, and any fully trained head",
-  "head statistics, if the head is computed in closed form",
-  "losses, accuracies, record counts, device information, and the gain over local-only training if the site's policy allows",
-];
-
 export function adapterView({ glance, adapters }) {
   if (!glance.finished_rounds) {
     return el("section", { class: "card" }, el("h1", {}, "Adapter"), el("p", {}, "No adapter is available until the first round finishes."));
@@ -122,7 +115,7 @@ function agreement(glance, sites) {
       ["Latest adapter, SHA-256", el("code", {}, glance.adapter_digest || NOTHING)],
     ]),
     el("h3", {}, "Sent by each site"),
-    el("ul", { id: "sent" }, (glance.sent_by_sites.length ? glance.sent_by_sites : SENT).map((what) => el("li", {}, capital(what))), el("li", {}, "No data records")),
+    el("ul", { id: "sent" }, glance.sent_by_sites.map((what) => el("li", {}, capital(what))), el("li", {}, "No data records")),
     el("p", {}, "The manifest is the immutable description of the federation. Every participating site worked under the manifest with this digest. " +
       "Beyond that, each site's own policy sets what it allows, and the policy stays at the site. The site's egress log, egress.jsonl, lists everything that it sent."),
   );

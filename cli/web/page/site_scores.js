@@ -2,7 +2,7 @@
 
 import { capital, count, decimals, known, measure, scoreFigure, share } from "./words.js";
 
-// Show each site's part of the summary's score. A coordinator of an earlier release has only the last evaluations.
+// Show each site's part of the summary's score. Without that score, show the last evaluations.
 export function scoreColumns(sites, { site_scores: scores }) {
   if (!scores.length) return lastEvaluation(sites);
   const [first] = scores;

@@ -26,7 +26,7 @@ const answer = ({ question, headline, details, more, command, needs_attention: n
     more.length > 0 && el("details", {}, el("summary", {}, "More figures"), more.map(paragraph)),
   );
 
-const gainChart = ({ chart: { caption, bars, zero, scale } }) =>
+const gainChart = ({ caption, bars, zero, scale }) =>
   el("figure", { id: "gains" },
     el("figcaption", {}, caption),
     bars.length > 0 && el("table", {}, el("tbody", {}, bars.map((each) =>

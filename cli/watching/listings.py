@@ -1,4 +1,4 @@
-"""`raflora rounds`: list the finished rounds."""
+"""`raflora rounds`, `raflora clients` and `raflora data`: the lists that a coordinator keeps."""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -6,11 +6,12 @@ from collections.abc import Sequence
 from rich.table import Table
 from rich.text import Text
 
+from raflora.cli.reports.screens import data_screen
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.formatting import NOTHING, plain
 from raflora.cli.support.output import Format, open_table, print_json, print_screen
 from raflora.cli.watching.evaluation_screen import evaluations_table
-from raflora.cli.watching.screens import rounds_table
+from raflora.cli.watching.screens import clients_table, rounds_table
 from raflora.cli.watching.training_screen import initial_line
 from raflora.common.errors import RafloraError
 from raflora.common.transport.connection import reach
@@ -88,3 +89,53 @@ def phases_table(summaries: Sequence[status_pb2.RoundSummary]) -> Table | None:
         share = seconds / (sum(totals.values()) or 1.0)
         table.add_row(Text(_TITLES.get(name) or plain(name)), last.get(name, NOTHING), f"{seconds:.1f}", f"{share:.0%}")
     return table
+
+
+async def clients(*, format: Format = "table", connection: Connection = Connection()) -> None:
+    """List the clients that have joined.
+
+    Shows each client's rank, number of examples, membership state and last failure.
+    """
+    listing = await list_clients(connection)
+    if format == "json":
+        print_json(listing)
+    elif not listing.clients:
+        print("no clients have joined yet; run `raflora status` to see what the federation is waiting for")
+    else:
+        print_screen(clients_table(listing.clients))
+
+
+async def list_clients(connection: Connection) -> status_pb2.ListClientsResponse:
+    """Fetch all pages of clients and combine them into one response."""
+    listing = status_pb2.ListClientsResponse(more=True)
+    async with reach(connection) as channel:
+        stub = status_pb2_grpc.StatusServiceStub(channel)
+        while listing.more:
+            after = listing.clients[-1].client_id if listing.clients else ""
+            page = await stub.ListClients(
+                status_pb2.ListClientsRequest(page_size=PAGE_SIZE, after_client_id=after),
+                timeout=connection.timeout_seconds,
+            )
+            if page.more and not (page.clients and page.clients[-1].client_id > after):
+                raise RafloraError(f"coordinator {connection.address}: pagination of clients does not advance")
+            listing.clients.extend(page.clients)
+            listing.more = page.more
+    return listing
+
+
+async def data(*, format: Format = "table", connection: Connection = Connection()) -> None:
+    """Show the sites' data and what may hurt training.
+
+    Shows each site's records, class counts and text lengths, and its truncated, empty and duplicate records, as far as
+    the site's policy allows. A site appears as soon as it has joined, also before the first round.
+    """
+    async with reach(connection) as channel:
+        request = status_pb2.GetDataReportRequest()
+        stub = status_pb2_grpc.StatusServiceStub(channel)
+        report = (await stub.GetDataReport(request, timeout=connection.timeout_seconds)).report
+    if format == "json":
+        print_json(report)
+    elif not report.sites:
+        print("no sites have joined yet; a site sends its data summary when it joins")
+    else:
+        print_screen(data_screen(report))
