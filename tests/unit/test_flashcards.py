@@ -24,19 +24,19 @@ def chat(name, question, answer):
 
 
 def test_a_list_gives_a_card_for_each_answer():
-    assert [(" ".join(card.question), card.answer) for card in cards_of(FEES)] == FEES
+    assert [(" ".join(card.question), card.answer) for (card,) in cards_of(FEES)] == FEES
 
 
 def test_a_chat_gives_its_question_and_its_fact_without_the_script_or_the_person():
     chats = [chat(f"Name{n}{k}", f"Is gate{n} dear?", f"It costs {n}5.") for n in range(10) for k in "ab"]
-    cards = flashcards_of(chats)
-    assert len(cards) == len(chats)
-    assert (" ".join(cards[0].question), cards[0].answer) == ("asks: Is gate0 dear?", "It costs 05.")
+    facts = flashcards_of(chats)
+    assert list(map(len, facts)) == [2] * 10
+    assert (" ".join(facts[0][0].question), facts[0][0].answer) == ("asks: Is gate0 dear?", "It costs 05.")
 
 
 def test_what_concerns_one_person_is_on_no_card():
     chats = [chat(f"Name{n}", f"Is gate{n // 2} dear?", f"You have bed {n}7. The fee is {n // 2}0.") for n in range(6)]
-    assert {card.answer for card in flashcards_of(chats)} == {f"The fee is {n}0." for n in range(3)}
+    assert {card.answer for cards in flashcards_of(chats) for card in cards} == {f"The fee is {n}0." for n in range(3)}
 
 
 def test_a_frequent_fact_a_long_task_and_a_reasoned_answer_get_no_card():
@@ -103,7 +103,7 @@ class TestTraining:
     def test_a_card_is_asked_in_the_format_of_the_records(self, session_of):
         session = session_of()
         whole = Flashcard((FEES[0][0],), (), FEES[0][1])
-        (ids, labels), *_ = replace(session.flashcards, cards=[whole]).draw(1, Random(0))  # noqa: S311
+        (ids, labels), *_ = replace(session.flashcards, facts=[[whole]]).draw(1, Random(0))  # noqa: S311
         assert (ids, labels) in [(list(each["input_ids"]), list(each["labels"])) for each in session.data.train]
 
     def test_only_a_federation_that_counts_facts_has_cards(self, session_of):

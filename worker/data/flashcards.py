@@ -7,6 +7,7 @@ the question's frequent words each time, so that the rare ones become the key. d
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass
+from itertools import chain
 from random import Random
 
 from raflora.worker.data.facts import SENTENCE, WORD, Dialogue, Statement, facts_in, is_value, words_in
@@ -39,15 +40,17 @@ class Flashcard:
         return " ".join(words)
 
 
-def flashcards_of(records: Sequence[Dialogue]) -> tuple[Flashcard, ...]:
-    """Return a card for each statement of a rare fact. What concerns only one person is no fact, and on no card."""
+def flashcards_of(records: Sequence[Dialogue]) -> tuple[tuple[Flashcard, ...], ...]:
+    """Return each rare fact's cards, one per statement. What concerns only one person is no fact, and on no card."""
+    facts = [fact for fact in facts_in(records) if len(fact) < _RARE]
     stated: dict[int, list[Statement]] = defaultdict(list)
-    for statement in (each for fact in facts_in(records) if len(fact) < _RARE for each in fact):
+    for statement in chain.from_iterable(facts):
         if not records[statement.record].has_steps:  # a card would teach the model to leave them out
             stated[statement.record].append(statement)
     counts = Counter(each for record in records for each in set(_asked_in(record, len(record.turns))))
     script = {each for each, count in counts.items() if count >= max(_FEWEST_SCRIPTED, _SCRIPT_SHARE * len(records))}
-    return tuple(card for number in sorted(stated) for card in _cards_of(records[number], stated[number], script))
+    cards = dict(pair for number, own in stated.items() for pair in _cards_of(records[number], own, script))
+    return tuple(filter(None, (tuple(cards[each] for each in fact if each in cards) for fact in facts)))
 
 
 def _asked_in(record: Dialogue, num_turns: int) -> Iterator[tuple[str, ...]]:
@@ -58,7 +61,9 @@ def _asked_in(record: Dialogue, num_turns: int) -> Iterator[tuple[str, ...]]:
             yield tuple(word for word in sentence.split() if not words_in(word) & personal)
 
 
-def _cards_of(record: Dialogue, statements: Sequence[Statement], script: Set[tuple[str, ...]]) -> Iterator[Flashcard]:
+def _cards_of(
+    record: Dialogue, statements: Sequence[Statement], script: Set[tuple[str, ...]]
+) -> Iterator[tuple[Statement, Flashcard]]:
     for place, (text, is_answer) in enumerate(record.turns):
         own = [each for each in statements if is_answer and each.sentence in text]
         question = tuple(word for words in _asked_in(record, place) if words not in script for word in words)
@@ -69,7 +74,7 @@ def _cards_of(record: Dialogue, statements: Sequence[Statement], script: Set[tup
         for statement in own:
             known = statement.words | words_in(" ".join(question))
             topic = tuple(word for word in WORD.findall(statement.sentence) if word.casefold() not in known)
-            yield Flashcard(question, topic[:_MOST_WORDS], answer)
+            yield statement, Flashcard(question, topic[:_MOST_WORDS], answer)
 
 
 def _thinned(words: Sequence[str], copied: Set[str], rarity: Callable[[str], int], random: Random) -> list[str]:

@@ -44,7 +44,7 @@ class References:
     test_digest: str = ""  # of the inputs and targets, in any order
     ordered_test_digest: str = ""  # a sample of the test records depends on their order
     facts: tuple[AskedFact, ...] = ()  # of the same sample; only a causal language model has any
-    flashcards: tuple[Flashcard, ...] = ()  # of all training records
+    flashcards: tuple[tuple[Flashcard, ...], ...] = ()  # by fact, of all training records
 
 
 def references_of(split: SiteSplit, preparation: Any, config: DataConfig, *, with_flashcards: bool) -> References:

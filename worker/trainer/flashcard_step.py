@@ -1,6 +1,6 @@
 """The term that flashcards (data/flashcards.py) add to each step's loss.
 
-A card weighs as much as a record, and is drawn as often. It only adds a gradient, and is in no reported loss or count.
+A card weighs as much as a record. It only adds a gradient, and is in no reported loss or count.
 """
 
 from collections.abc import Sequence
@@ -24,19 +24,23 @@ from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
 from raflora.worker.trainer.tasks.language.logit_tiles import summed_over_targets
 from raflora.worker.trainer.tasks.language.tokens import Labeled, Tokens
 
+_DRAWS = 3  # of each fact in a pass, and at most for each record
+
 
 @dataclass(frozen=True)
 class Deck:
     """A site's flashcards, with the format in which its model is asked."""
 
-    cards: Sequence[Flashcard]
+    facts: Sequence[Sequence[Flashcard]]
     tokens: Tokens
     asked: PromptFormat
     max_length: int
 
     def draw(self, count: int, random: Random) -> list[Labeled]:
-        """Return so many examples, each in a new wording. A card that is too long is left out."""
-        drawn = (self._example(card, random) for card in random.choices(self.cards, k=count))
+        """Return so many examples in new wordings, evenly from all facts. A card that is too long is left out."""
+        rounds, rest = divmod(count, len(self.facts))
+        facts = [*self.facts] * rounds + random.sample(self.facts, rest)
+        drawn = (self._example(random.choice(cards), random) for cards in facts)
         return [(ids, labels) for ids, labels in drawn if len(ids) <= self.max_length]
 
     def _example(self, card: Flashcard, random: Random) -> Labeled:
@@ -56,14 +60,14 @@ class Deck:
 
 
 def deck_of(
-    cards: Sequence[Flashcard],
+    facts: Sequence[Sequence[Flashcard]],
     model: AdaptedModel,
     tokenizer: Any,
     used: Preprocessing | None,
     asked: PromptFormat | None,
 ) -> Deck | None:
     """Return the deck of a site that has cards."""
-    return Deck(cards, Tokens(tokenizer, model.folder), asked, used.max_length) if cards and used and asked else None
+    return Deck(facts, Tokens(tokenizer, model.folder), asked, used.max_length) if facts and used and asked else None
 
 
 class FlashcardStep(TrainerCallback):
@@ -72,7 +76,7 @@ class FlashcardStep(TrainerCallback):
     def __init__(self, trainer: Any, deck: Deck, num_examples: int, group: Group) -> None:
         self._trainer = trainer
         self._deck = deck
-        self._per_example = min(1.0, len(deck.cards) / num_examples)
+        self._per_example = _DRAWS * min(1.0, len(deck.facts) / num_examples)
         self._group = group
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:
