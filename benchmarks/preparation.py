@@ -26,8 +26,7 @@ from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.site_state.split_rule import Use
 from raflora.worker.trainer.data_loading import load_site_data
-from raflora.worker.trainer.measuring.data_preview import preview_site
-from raflora.worker.trainer.measuring.length_survey import survey_lengths
+from raflora.worker.trainer.measuring.data_preview import preview_site, survey_lengths
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.progress import Stopped
 from raflora.worker.trainer.quiet import silence_libraries

@@ -375,8 +375,7 @@ class AggregationConfig(MethodConfig):
     Without it, the coordinator reads each site's metrics and gets no class counts. `raflora init` sets it."""
     wide_cores: bool = False
     """In a secure sum with input moments, send the core matrices in 32 bits if the plan has more than 128 steps on a
-    site's records. 16 bits round them coarsely there.
-    `raflora init` sets it where cores are merged by moments."""
+    site's records. 16 bits round them coarsely there. `raflora init` sets it where cores are merged by moments."""
     epsilon: float | None = Field(default=None, gt=0, le=100)
     """Make this a private federation, and propose this privacy budget to each site that joins. Sites then send noised
     sums in place of head statistics, updates and metrics. Requires `secure_reports` and the method `core`.

@@ -55,7 +55,12 @@ from raflora.coordinator.federation.workload import continued_round
 from raflora.coordinator.global_adapter.change_files import check_complete
 from raflora.coordinator.global_adapter.noised_sums import sum_request
 from raflora.coordinator.global_adapter.publishing import PublishedAdapter, Publisher
-from raflora.coordinator.global_adapter.slices import BlobReference
+from raflora.coordinator.global_adapter.slices import (
+    BlobReference,
+    asks_for_exact_slice,
+    needs_exact_slice,
+    unbuilt_slice,
+)
 from raflora.coordinator.global_adapter.warm_start import AdapterReader
 from raflora.coordinator.identity.security import Security, security_of
 from raflora.coordinator.incoming.intake import Intake
@@ -78,7 +83,6 @@ from raflora.coordinator.stores.replay import Replayed
 
 MAX_POLL_SECONDS = 45.0
 MAX_FAILURE_CHARS = 500
-_NO_BLOB = f"{UnknownBlob.reason}:"  # how a site's report of that failure starts
 _LARGE_COHORT = 100
 _SHORTEST_LIMIT_SECONDS = 1e-3  # for a task whose time is already over, since 0 stands for no limit
 
@@ -340,7 +344,7 @@ class CoordinatorService:
         await self.known_member(client_id, enrol_key)
         failure = plain(failure, MAX_FAILURE_CHARS)
         has_waited = self.engine.lacks_room and is_upload  # the site gave up waiting for the coordinator's storage
-        may_retry = has_waited or _asks_for_exact_slice(self.engine.state, client_id, failure)
+        may_retry = has_waited or asks_for_exact_slice(self.engine.state, client_id, failure)
         transition = await self.change(Fail(client_id, lease_token, failure, may_retry))
         if transition.outcome is Outcome.ACCEPTED:
             log.warning("task failed", client=client_id, failure=failure)
@@ -496,10 +500,10 @@ class CoordinatorService:
         state = self.engine.state
         transfer = await self._transfer(state, opened, client_id)
         may_be_unbuilt = takes_unbuilt or assignment.slice_digest == state.start_digest  # a task keeps its digest
-        if transfer is None or not may_be_unbuilt or _needs_exact_slice(state, assignment):
+        if transfer is None or not may_be_unbuilt or needs_exact_slice(state, assignment):
             reference, remainder = await self._exact_slice(state, opened, assignment.rank, takes_configured)
         else:
-            reference, remainder = _unbuilt_slice(manifest, state.start_digest, assignment.rank)
+            reference, remainder = unbuilt_slice(manifest, state.start_digest, assignment.rank)
         request = await self._sum_request(state, opened) if manifest.protection is Protection.PRIVATE else None
         masked = await self.masked.task(opened, client_id)
         transition = await self.engine.submit(
@@ -579,24 +583,3 @@ class CoordinatorService:
         digest = state.head.statistics_digest if state.head and opened.kind is Kind.STATISTICS else ""
         whitening = await asyncio.to_thread(lambda: self.blobs.verify(digest).read_bytes()) if digest else b""
         return await asyncio.to_thread(sum_request, self.context.known_manifest, state, opened, whitening)
-
-
-def _asks_for_exact_slice(state: State, client_id: str, failure: str) -> bool:
-    """Return whether a site has failed only because its slice was not built."""
-    assignment = state.open.assignment_of(client_id) if state.open else None
-    return assignment is not None and failure.startswith(_NO_BLOB) and not _needs_exact_slice(state, assignment)
-
-
-def _needs_exact_slice(state: State, assignment: Assignment) -> bool:
-    """Return whether a task that has a replica must also name the exact slice."""
-    has_got = assignment.slice_digest not in ("", state.start_digest)
-    # A site allows one secure sum of evaluations per slice, so that digest must never change.
-    may_be_summed = state.phase is Phase.EVALUATING and state.known_rules.masks_updates
-    return assignment.failure.startswith(_NO_BLOB) or has_got or may_be_summed
-
-
-def _unbuilt_slice(manifest: Manifest, adapter_digest: str, rank: int) -> tuple[BlobReference, BlobReference | None]:
-    """Return a slice and a remainder that the site builds from the replica. The global adapter identifies them."""
-    size_bytes = manifest.remainder_bytes(rank)
-    remainder = BlobReference(adapter_digest, size_bytes) if size_bytes else None
-    return BlobReference(adapter_digest, manifest.layout(rank).size_bytes), remainder

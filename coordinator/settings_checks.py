@@ -25,8 +25,8 @@ def check_download(download: str, method: MethodOptions) -> None:
         )
 
 
-def check_core(download: str, method: MethodOptions, *, masked: bool = False) -> None:  # noqa: ARG001
-    """Raise ConfigError if core matrices cannot be trained alongside the rank slices, `masked` or not."""
+def check_core(download: str, method: MethodOptions) -> None:
+    """Raise ConfigError if core matrices cannot be trained alongside the rank slices."""
     if download != "whole":
         raise ConfigError(
             "adapter.core: a core matrix mixes all directions of the global adapter, but clients get only a slice; "

@@ -5,13 +5,14 @@ import threading
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 
+from memory_journal import MemoryJournal
 from rounds import EVERYBODY, RULES, Act, joins
 
 from raflora.coordinator.engine import Engine, FederationClock
 from raflora.coordinator.federation.requests import Initialize
 from raflora.coordinator.federation.step import Command
 from raflora.coordinator.stores.entry import Entry
-from raflora.coordinator.stores.journal import Journal, MemoryJournal
+from raflora.coordinator.stores.journal import Journal
 
 FOUND = Initialize(RULES, "manifest", "adapter-0")
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from coordinators import BASE_MODEL, SPEC, config_of
+from memory_journal import MemoryJournal
 
 from raflora.common.lora.adapter import initial_adapter
 from raflora.common.lora.codec import digest_of, encode
@@ -19,7 +20,6 @@ from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.service import CoordinatorService, Task
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.entry import Entry
-from raflora.coordinator.stores.journal import MemoryJournal
 
 KEY = "a-key-for-tests"
 RANK = 2

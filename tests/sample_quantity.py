@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from coordinators import plain_unless_chosen, serving
+from ledger_entries import trainings_in
 from masking_sites import stored
 from task_cases import CASES
 
@@ -15,7 +16,6 @@ from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
 from raflora.cli.support.roles import settings_of
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker.agent.privacy.ledger import trainings_in
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
 from raflora.worker.site_state import egress

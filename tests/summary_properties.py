@@ -5,6 +5,7 @@ import re
 from plans import config_of
 
 from raflora.coordinator.federation import events
+from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.state import Membership, State
 from raflora.coordinator.watching.summary import summary_of
 from raflora.coordinator.watching.verdict import verdict_of
@@ -27,7 +28,7 @@ def check_verdict_stays(state: State, event: events.Event) -> None:
     is_retry = isinstance(event, events.RoundAbandoned) or (isinstance(event, events.PauseSet) and state.pause_reason)
     if state.rules is None or isinstance(event, _OF_TRAINING) or is_evaluation or is_retry:
         return
-    after = events.evolve(state, event)
+    after = evolve(state, event)
     assert after.has_finished == state.has_finished, event
     if not isinstance(event, events.ClientWithdrawn):  # which erases the site's name from its scores
         assert verdict_of(after, 1.0) == verdict_of(state, 1.0), event

@@ -178,7 +178,7 @@ class DataConfig(Section):
     text_pair_column: str | None = None
     """Column with the second text, for sentence-pair classification. Unset: each record has a single text."""
     image_column: str = "image"
-    """Column with the image, for image classification: a PNG, JPEG, TIFF or DICOM file (as bytes, or as a path relative
+    """Column with the image, for a task on images: a PNG, JPEG, TIFF or DICOM file (as bytes, or as a path relative
     to the data file), or rows of grayscale values. For image-text-to-text, it may also hold a list or be empty."""
     image_range: tuple[float, float] | None = None
     """Pixel values that map to black and white in images with more than 8 bits, for example [0, 4095]. It replaces

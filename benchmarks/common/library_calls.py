@@ -9,7 +9,7 @@ from itertools import cycle
 import numpy as np
 
 from raflora.common.lora.adapter import AdapterSpec
-from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import single_threaded_blas
 
 
 class LibraryCalls:

@@ -39,8 +39,7 @@ from raflora.common.lora.remainder import (
     rotate_back,
     sampled,
 )
-from raflora.common.system.blas import single_threaded_blas
-from raflora.common.system.threads import in_threads
+from raflora.common.system.threads import in_threads, single_threaded_blas
 
 _VALUE = "i1"
 _WEIGHT = "<i2"

@@ -26,8 +26,7 @@ from raflora.common.lora.remainder import (
     rotate_back,
 )
 from raflora.common.recipe.adapter_steps import Role
-from raflora.common.system.blas import single_threaded_blas
-from raflora.common.system.threads import in_threads
+from raflora.common.system.threads import in_threads, single_threaded_blas
 
 _ERROR_VALUE = "i1"  # an error's file has the layout of a replica, and its rows are rotated too
 

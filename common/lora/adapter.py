@@ -13,8 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raflora.common.errors import AdapterMismatch, InvalidRequest, WrongRank
-from raflora.common.system.blas import single_threaded_blas
-from raflora.common.system.threads import in_threads
+from raflora.common.system.threads import in_threads, single_threaded_blas
 
 Array = NDArray[np.float32]
 

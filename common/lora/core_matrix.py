@@ -30,7 +30,7 @@ from raflora.common.lora.adapter import (
     initial_tensors,
 )
 from raflora.common.modes import TrainedParts
-from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import single_threaded_blas
 
 MIN_STRENGTH = 1e-4  # the minimum strength of a direction
 _MIN_COLUMN_NORM = np.float32(
@@ -166,12 +166,6 @@ def balanced(module: str, factors: Factors) -> Factors:
     units = directions_of(module, factors)
     roots = np.sqrt(np.maximum(strengths_of(factors), MIN_STRENGTH)).astype(np.float32)
     return Factors(units.lora_A * roots[:, None], units.lora_B * roots)
-
-
-def prepare_for_core_training(adapter: Adapter, *, balances: bool = True) -> Adapter:
-    """Convert an effective global adapter to the starting point of clients that train a slice and a core matrix."""
-    modules = {name: balanced(name, factors) if balances else factors for name, factors in adapter.modules.items()}
-    return with_zero_cores(Adapter(modules, adapter.tensors), adapter.rank)
 
 
 def slice_core_names(modules: Iterable[str], tensors: Iterable[str]) -> frozenset[str]:

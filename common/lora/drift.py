@@ -20,7 +20,7 @@ from raflora.common.lora.adapter import Adapter, Array, Factors, effective
 from raflora.common.lora.core_matrix import core_delta, directions_of, name_of_core, strengths_of, with_remainder
 from raflora.common.lora.remainder import Remainder
 from raflora.common.recipe.versions import FIRST, Recipe
-from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import single_threaded_blas
 
 Drift: TypeAlias = Mapping[str, Array]  # by the wire name of a core matrix, [global_rank, global_rank]
 

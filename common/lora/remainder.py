@@ -27,7 +27,7 @@ from raflora.common.errors import AdapterMismatch, NotFinite, OutOfBounds
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors, LazyFactors
 from raflora.common.lora.codec import MAX_MAGNITUDE, Layout, decode, is_within, name_of_lora_A, name_of_lora_B
 from raflora.common.lora.tensor_file import TensorFile, check_header, start_bytes
-from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import single_threaded_blas
 
 Codes: TypeAlias = NDArray[np.uint8]
 Remainder: TypeAlias = Mapping[str, Factors]  # by module, the effective factors of the directions above a rank

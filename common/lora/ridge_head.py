@@ -16,7 +16,7 @@ import numpy as np
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer
 from raflora.common.recipe.versions import FIRST, Recipe
-from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import single_threaded_blas
 
 _MIN_VARIANCE = 1e-6  # relative to the mean square; less is within the rounding error of the statistics
 

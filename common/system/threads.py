@@ -1,11 +1,15 @@
-"""An ordered map in threads, for NumPy work whose result must not depend on their number."""
+"""Threads for NumPy work whose result must not depend on their number: an ordered map, and a limit for BLAS."""
 
+import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import TypeVar
+from contextlib import contextmanager
+from functools import cache
+from typing import Any, TypeVar
 
-from raflora.common.system.blas import single_threaded_blas
+from threadpoolctl import ThreadpoolController
+
 from raflora.common.system.cores import usable_cores
 
 MAX_THREADS = 8  # each holds one layer's matrices, and all share the GIL between NumPy's calls
@@ -13,6 +17,10 @@ _MIN_VALUES = 1 << 15  # per item; smaller ones spend their time in Python
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
+_controller = cache(ThreadpoolController)  # creating one inspects every loaded library
+_lock = threading.Lock()
+_limits: list[Any] = []  # one entry per thread inside; the first has the original limit
+_thread = threading.local()
 
 
 def num_threads() -> int:
@@ -39,3 +47,22 @@ def in_threads(function: Callable[[_Item], _Result], items: Iterable[_Item], *, 
                 yield pending.popleft().result()
         while pending:
             yield pending.popleft().result()
+
+
+@contextmanager
+def single_threaded_blas() -> Iterator[None]:
+    """Limit BLAS to one thread. The limit is that of the process, so it lasts until the last thread has left."""
+    if getattr(_thread, "is_limited", False):  # setting the limit takes longer than a small layer's products
+        yield
+        return
+    with _lock:
+        _limits.append(_controller().limit(limits=1, user_api="blas"))  # with OpenMP, each thread must set it
+    _thread.is_limited = True
+    try:
+        yield
+    finally:
+        _thread.is_limited = False
+        with _lock:
+            limit = _limits.pop()
+            if not _limits:
+                limit.restore_original_limits()

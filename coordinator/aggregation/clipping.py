@@ -166,11 +166,6 @@ class KeptFractions:
     beside: dict[str, float] = field(default_factory=dict)
 
 
-def squares_of(previous: Factors, parts: Sequence[Part], scalings: Sequence[float]) -> Matrix:
-    """Return each client's squared change per rank index of a module, in the unscaled parameters that it trains."""
-    return np.asarray(squares_by_factor(previous, parts, scalings)[0])
-
-
 def squares_by_factor(previous: Factors, parts: Sequence[Part], scalings: Sequence[float]) -> Matrix:
     """Return `squares_of`, stacked on its part in lora_A. Only one client's factors are in memory at a time."""
     largest = max(part.rank for part in parts)

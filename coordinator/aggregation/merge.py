@@ -12,7 +12,7 @@ from raflora.common.errors import AdapterMismatch, NotFinite
 from raflora.common.lora.adapter import Adapter, Array, Factors
 from raflora.common.lora.codec import StoredAdapter, module_in, only_module, tensor_in
 from raflora.common.lora.core_matrix import balanced, core_spectra, factored_core_delta
-from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import single_threaded_blas
 from raflora.coordinator.aggregation.certificate import worst_of
 from raflora.coordinator.aggregation.method import MergedModule, MethodOptions
 from raflora.coordinator.aggregation.methods import make_method

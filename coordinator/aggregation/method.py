@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-from raflora.common.lora.adapter import Array, Factors
+from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.certificate import NOTHING_DECOMPOSED, MergeCertificate
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.terms import Rule
@@ -43,8 +43,6 @@ class MethodOptions:
 
 # Arguments: the previous global factors, the clients' effective factors (scaling folded in) and their num_examples.
 Merge: TypeAlias = Callable[[Factors, Sequence[Factors], Sequence[int]], MergedModule]
-# The same arguments, plus what the clients' mean core matrix adds to the previous lora_B, [out_features, global_rank].
-MergeWithCore: TypeAlias = Callable[[Factors, Sequence[Factors], Sequence[int], Array], MergedModule]
 
 
 @dataclass(frozen=True)
@@ -56,9 +54,8 @@ class Method:
     freezes_lora_A: bool = False  # clients train only lora_B
     trains_core: bool = False  # clients train a core matrix instead of LoRA factors, and `merge` is never called
     averages_changes: bool = False  # averages changes per rank index, so an index that clients freeze is preserved
-    merge_with_core: MergeWithCore | None = None  # for clients that train a slice and a core matrix; None: unsupported
     service_refusal: str = ""  # the message that explains why a coordinator cannot run the method; empty if it can
-    rule: Rule | None = None  # if given, a round uses it in place of `merge` and `merge_with_core`
+    rule: Rule | None = None  # if given, a round uses it in place of `merge`
     reads_only_sums: bool = False  # the rule never reads single updates, so it works under secure aggregation
 
 

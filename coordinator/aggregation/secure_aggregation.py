@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 
 from raflora.common.errors import CorruptTransfer, InvalidRequest
 from raflora.common.lora.adapter import CORE, Adapter, AdapterSpec, Array, Factors
-from raflora.common.lora.codec import Layout, StoredAdapter, WireDtype, name_of_lora_A, name_of_lora_B
-from raflora.common.lora.core_matrix import name_of_core, slice_core_names, without_cores
+from raflora.common.lora.codec import StoredAdapter, name_of_lora_A, name_of_lora_B
+from raflora.common.lora.core_matrix import name_of_core, slice_core_names
 from raflora.common.moments_and_sketches.moments import LARGEST, core_from_means, name_of_moments, with_moments
 from raflora.common.recipe.families import layer_factor
 from raflora.common.secure_aggregation import crypto
@@ -30,8 +30,7 @@ from raflora.common.secure_aggregation.shamir import recover
 from raflora.common.secure_aggregation.training_roster import summed_core_limit
 from raflora.common.secure_aggregation.vectors import METERS, Piece, pieces_of, segment_words
 from raflora.common.secure_aggregation.wide_sum import WideWords
-from raflora.common.system.blas import single_threaded_blas
-from raflora.common.system.threads import in_threads
+from raflora.common.system.threads import in_threads, single_threaded_blas
 from raflora.coordinator.aggregation.clipping import Clipping
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.merge import AggregationResult, RoundMerge
@@ -54,20 +53,6 @@ class MaskedInputs:
     seed_digests: Mapping[str, Sequence[bytes]]  # by client, for every client that shared its secrets
     vectors: Mapping[str, Path]  # by client, for every vector that arrived in time
     openings: Mapping[str, RevealedShares]  # by the client that revealed the shares
-
-
-@dataclass(frozen=True)
-class MaskedJob:
-    """All inputs of a round's secure aggregation."""
-
-    spec: AdapterSpec  # of the updates
-    global_rank: int
-    previous: Path  # the global adapter that the round started from, in float32
-    options: MethodOptions
-    levels: tuple[int, ...]
-    inputs: MaskedInputs
-    momentum: Momentum | None = None
-    balances: bool = True  # see Manifest.balances_slices
 
 
 @dataclass(frozen=True)
@@ -121,17 +106,6 @@ class MaskedSum:
         return "secure aggregation hides whose update is the largest"
 
 
-def aggregate_masked(job: MaskedJob) -> tuple[AggregationResult, MaskedSum]:
-    """Compute the next global adapter.
-
-    Raises InvalidRequest if no segment may be unmasked, or CorruptTransfer if a revealed share is invalid.
-    """
-    spec = without_cores(job.spec)
-    previous = StoredAdapter(job.previous, Layout(spec, job.global_rank, WireDtype.FLOAT32))
-    mean = mean_change(job.inputs, job.spec, job.global_rank)
-    return apply_sum(previous, mean, job.options, job.levels, job.momentum, balances=job.balances), mean
-
-
 def apply_sum(
     previous: Adapter | StoredAdapter,
     mean: MaskedSum,
@@ -146,7 +120,10 @@ def apply_sum(
 
 
 def mean_change(inputs: MaskedInputs, spec: AdapterSpec, global_rank: int) -> MaskedSum:
-    """Unmask and dequantize the sum. Raises the same errors as `aggregate_masked`."""
+    """Unmask and dequantize the sum.
+
+    Raises InvalidRequest if no segment may be unmasked, or CorruptTransfer if a revealed share is invalid.
+    """
     unmasking = _Unmasking(inputs)
     num_wide = _num_wide_words(inputs.roster, spec, global_rank)
 
@@ -250,7 +227,7 @@ def _open_weights(roster: Roster, arrived: Collection[str]) -> dict[int, list[fl
 
 
 def wide_total(inputs: MaskedInputs, count: int) -> WideWords:
-    """Unmask a sum of head statistics with `count` words. Raises the same errors as `aggregate_masked`."""
+    """Unmask a sum of head statistics with `count` words. Raises the same errors as `mean_change`."""
     _check_opens(inputs.roster, inputs.vectors)
     return _Unmasking(inputs).total(0, 0, count, np.uint64)
 

@@ -12,7 +12,7 @@ from raflora.common.lora.adapter import Adapter, Array, Factors
 from raflora.common.lora.codec import module_in, tensor_in
 from raflora.common.lora.core_matrix import name_of_core, slice_and_core_spec, slice_core_names
 from raflora.common.moments_and_sketches.moments import merged_core, name_of_moments
-from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import single_threaded_blas
 from raflora.coordinator.aggregation.checks import check_shapes
 from raflora.coordinator.aggregation.clipping import (
     NO_CLIPPING,

@@ -92,7 +92,7 @@ def weighted_products(rule: WeightRule, module: ModuleRound) -> Terms:
 def method_of(name: str, rule: Rule, *, reads_only_sums: bool = False) -> Method:
     """Return the method of a rule that preserves what no site has changed. It supports cores and server momentum."""
     merge = partial(_merge_by, rule)
-    return Method(name, merge, averages_changes=True, merge_with_core=merge, rule=rule, reads_only_sums=reads_only_sums)
+    return Method(name, merge, averages_changes=True, rule=rule, reads_only_sums=reads_only_sums)
 
 
 def decompose(previous: Factors, terms: Terms, updates: Sequence[Factors] = ()) -> LowRank:

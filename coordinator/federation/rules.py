@@ -109,7 +109,7 @@ class Rules:
     has_data_bases: bool = False  # the one exchange is of basis sketches, and gives the initial adapter's directions
     timing: Timing | None = None
     planning: Planning | None = None
-    scores_answers: bool = False  # see transitions/scoring.py
+    scores_answers: bool = False  # see transitions/audits.py
 
     @property
     def max_wait_seconds(self) -> float:

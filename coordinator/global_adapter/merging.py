@@ -35,9 +35,8 @@ from raflora.common.lora.codec import (
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.modes import TrainedParts
 from raflora.common.recipe.update_weight import update_weight
-from raflora.common.system.blas import single_threaded_blas
 from raflora.common.system.failpoints import reach
-from raflora.common.system.threads import in_threads, num_threads
+from raflora.common.system.threads import in_threads, num_threads, single_threaded_blas
 from raflora.coordinator.aggregation.clipping import ChangeRule, MuonReach
 from raflora.coordinator.aggregation.merge import AggregationResult, MapFunction
 from raflora.coordinator.aggregation.report import RoundReport

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from raflora.common.changes.replica import PatchedMatrix, Replica
 from raflora.common.lora.adapter import Adapter, Array
 from raflora.common.lora.codec import Layout, name_of_lora_A, name_of_lora_B, to_wire
-from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import single_threaded_blas
 from raflora.coordinator.aggregation.merge import ModuleJob, merge_module
 from raflora.coordinator.aggregation.method import MergedModule
 from raflora.coordinator.stores.blobs import FileBlobs

@@ -34,7 +34,7 @@ from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.aggregation.secure_aggregation import MaskedSum
 from raflora.coordinator.federation.rounds import Kind, OpenRound
 from raflora.coordinator.federation.state import Client, State
-from raflora.coordinator.federation.transitions.scoring import is_scorer
+from raflora.coordinator.federation.transitions.audits import is_scorer
 from raflora.coordinator.manifest import Manifest
 
 _TAG_DILUTION = 4  # the words outside entities take up most of a record's clipped contribution

@@ -11,27 +11,29 @@ import structlog
 
 from raflora.common.errors import NotFinite, RafloraError, StaleRound, StorageFailed, TooBusy
 from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.codec import encoded_pieces
 from raflora.common.lora.head_statistics import output_layer_of
+from raflora.common.lora.statistics_file import StatisticsLayout, decode_statistics
 from raflora.common.reports.calibration import fitted_temperature
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.reports.protection import PrivacyRecord, ProtectionSummary
 from raflora.common.reports.quantities import CALIBRATION
 from raflora.common.system.durable import shortage_of
 from raflora.common.system.failpoints import reach
-from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish, PublishSums
+from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish, PublishHead, PublishSums
 from raflora.coordinator.federation.rounds import SecureSum
 from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.state import Membership, State
 from raflora.coordinator.federation.step import Aggregate, SumReports, SumStatistics, pending
-from raflora.coordinator.global_adapter.head_exchange import compute_head
+from raflora.coordinator.global_adapter.head_exchange import compute_head, publication, solve_head
 from raflora.coordinator.global_adapter.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
-from raflora.coordinator.global_adapter.restored_head import restore_head
 from raflora.coordinator.global_adapter.slices import published_form, read_global_adapter
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
 from raflora.coordinator.moments_and_sketches.data_bases import compute_bases
 from raflora.coordinator.secure_aggregation.report_sum import sum_reports
+from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.watching.participation import record_with_passes
 
 _MAX_WAIT_SECONDS = 60.0  # an upper bound; any state change ends the wait
@@ -340,3 +342,14 @@ class Publisher:
             raise
         except Exception as error:  # the callback is external code; its failure does not undo the publication
             log.error("export failed", round=number, error=str(error), exc_info=error)
+
+
+def restore_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -> PublishHead:
+    """Do what `compute_head` does, for an exchange that adds no statistics. Blocking and deterministic."""
+    layer = manifest.closed_form_layer
+    assert layer is not None, "an exchange closed in a federation without a closed-form head"  # noqa: S101
+    content = blobs.verify(command.statistics_digest).read_bytes()
+    total = decode_statistics(content, StatisticsLayout(layer, is_sum=True), "the sum of the head statistics")
+    previous = read_global_adapter(blobs, manifest, command.previous_digest)
+    adapter = solve_head(command, previous, (total, 0.0), manifest)
+    return publication(command, total, 0.0, (blobs.put_pieces(encoded_pieces(adapter)), command.statistics_digest))

@@ -16,18 +16,24 @@ from typing import Any
 import structlog
 
 from raflora.common.changes.replica import first_replica
-from raflora.common.errors import CorruptStore, UnknownBlob
+from raflora.common.errors import (
+    CorruptStore,
+    UnknownBlob,
+)
 from raflora.common.lora.adapter import Adapter, slice_adapter
 from raflora.common.lora.codec import Layout, WireDtype, encoded_pieces, read_module, read_tensor
 from raflora.common.lora.core_matrix import as_lora
 from raflora.common.lora.remainder import Precision, QuantizedAdapter, quantize_adapter
 from raflora.common.modes import TrainedParts
 from raflora.common.system.failpoints import reach
+from raflora.coordinator.federation.rounds import Assignment
+from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import BlobStore
 
 MAX_CONCURRENT_BUILDS = 2  # slices built concurrently; each build holds a whole slice in memory
 MAX_OBSERVER_SLICES = 8  # slices cached for observers at ranks that no client was granted
+_NO_BLOB = f"{UnknownBlob.reason}:"  # how a site's report of that failure starts
 
 log = structlog.get_logger()
 
@@ -274,6 +280,27 @@ class Slices:
         reference = BlobReference(self._blobs.put_pieces(content), sum(map(len, content)))
         reach("slice.stored")
         return reference
+
+
+def asks_for_exact_slice(state: State, client_id: str, failure: str) -> bool:
+    """Return whether a site has failed only because its slice was not built."""
+    assignment = state.open.assignment_of(client_id) if state.open else None
+    return assignment is not None and failure.startswith(_NO_BLOB) and not needs_exact_slice(state, assignment)
+
+
+def needs_exact_slice(state: State, assignment: Assignment) -> bool:
+    """Return whether a task that has a replica must also name the exact slice."""
+    has_got = assignment.slice_digest not in ("", state.start_digest)
+    # A site allows one secure sum of evaluations per slice, so that digest must never change.
+    may_be_summed = state.phase is Phase.EVALUATING and state.known_rules.masks_updates
+    return assignment.failure.startswith(_NO_BLOB) or has_got or may_be_summed
+
+
+def unbuilt_slice(manifest: Manifest, adapter_digest: str, rank: int) -> tuple[BlobReference, BlobReference | None]:
+    """Return a slice and a remainder that the site builds from the replica. The global adapter identifies them."""
+    size_bytes = manifest.remainder_bytes(rank)
+    remainder = BlobReference(adapter_digest, size_bytes) if size_bytes else None
+    return BlobReference(adapter_digest, manifest.layout(rank).size_bytes), remainder
 
 
 def _digest_in(making: asyncio.Task[BlobReference]) -> str:

@@ -16,7 +16,7 @@ from raflora.common.lora.core_matrix import directions, name_of_core
 from raflora.common.lora.head_statistics import output_layer_of
 from raflora.common.lora.target_range import in_standard_units
 from raflora.common.modes import TrainedParts
-from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import single_threaded_blas
 from raflora.common.tasks import Target, task_spec
 from raflora.coordinator.aggregation.low_rank import product_singular_values, truncate_product
 from raflora.coordinator.aggregation.stacking import canonical

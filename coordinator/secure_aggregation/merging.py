@@ -8,7 +8,7 @@ from raflora.common.privacy.noise import total_variance
 from raflora.common.privacy.queries import gradient_size
 from raflora.common.secure_aggregation.messages import read_revealed_shares
 from raflora.common.secure_aggregation.wide_sum import from_wide_words
-from raflora.coordinator.aggregation.merge import AggregationResult, RoundMerge
+from raflora.coordinator.aggregation.merge import RoundMerge
 from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, mean_change, wide_total
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import OpenRound
@@ -24,16 +24,6 @@ _CLIPPING_WARNING_FRACTION = (
 )
 
 log = structlog.get_logger()
-
-
-def merge_masked(
-    command: Aggregate, closed: OpenRound, manifest: Manifest, levels: tuple[int, ...], blobs: FileBlobs
-) -> tuple[AggregationResult, float | None]:
-    """Return the adapter that results from the sum of the updates, and the mean training loss."""
-    for digest in (command.previous_digest, *(c.update.digest for c in command.inputs)):
-        blobs.verify(digest)
-    merge, train_loss = masked_merge(command, closed, manifest, levels, blobs)
-    return merge.run(), train_loss
 
 
 def masked_merge(

@@ -13,7 +13,6 @@ from raflora.common.errors import RafloraError
 from raflora.common.text.formatting import plain
 from raflora.coordinator.actions import ActionLog
 from raflora.coordinator.adjustments import budget_warning, change_request, retraining_without, roll_back
-from raflora.coordinator.epoch_warnings import coverage_warning
 from raflora.coordinator.federation.events import RolledBack, TrainingChanged
 from raflora.coordinator.federation.leaving import describe_dropped_head
 from raflora.coordinator.federation.provenance import privacy_record
@@ -32,7 +31,7 @@ from raflora.coordinator.federation.transitions.changes import retrain
 from raflora.coordinator.moments_and_sketches.moment_warnings import overlap_warning
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService
 from raflora.coordinator.servicers.training_view import change_message, training_settings
-from raflora.coordinator.watching.participation import record_with_passes
+from raflora.coordinator.watching.participation import coverage_warning, record_with_passes
 from raflora.v1 import admin_pb2 as pb
 from raflora.v1 import admin_pb2_grpc, status_pb2
 

@@ -89,42 +89,6 @@ class Journal(Protocol):
         """Close the journal. Calling this again has no effect."""
 
 
-class MemoryJournal:
-    """An in-memory journal for simulations and tests, with the same guarantees for the lifetime of the process."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._entries: dict[str, list[Entry]] = {}
-        self._snapshots: dict[str, tuple[int, str]] = {}
-
-    def append(self, federation: str, entries: Sequence[Entry]) -> None:
-        """See Journal."""
-        with self._lock:
-            stored = self._entries.setdefault(federation, [])
-            _check_continues(federation, len(stored), entries)
-            stored.extend(entries)
-
-    def read(self, federation: str, after: int = 0) -> Iterator[Entry]:
-        """See Journal."""
-        with self._lock:
-            entries = self._entries.get(federation, [])[after:]
-        yield from entries
-
-    def save_snapshot(self, federation: str, sequence: int, body: str) -> None:
-        """See Journal."""
-        with self._lock:
-            if sequence >= self._snapshots.get(federation, (0, ""))[0]:
-                self._snapshots[federation] = (sequence, body)
-
-    def latest_snapshot(self, federation: str) -> tuple[int, str] | None:
-        """See Journal."""
-        with self._lock:
-            return self._snapshots.get(federation)
-
-    def close(self) -> None:
-        """See Journal."""
-
-
 class SqlJournal:
     """A journal in SQLite (`sqlite:///FOLDER/journal.db`) or PostgreSQL.
 

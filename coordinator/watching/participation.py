@@ -13,6 +13,7 @@ from typing import Any
 from raflora.common.modes import Protection
 from raflora.common.recipe.epoch_parts import count_parts
 from raflora.common.recipe.round_plan import Workload, duration_of, training_seconds_of
+from raflora.common.reports.leakage import UNTRAINED_RECORDS
 from raflora.common.reports.protection import PrivacyRecord
 from raflora.coordinator.federation.provenance import privacy_record
 from raflora.coordinator.federation.rounds import Contribution, Kind, RoundRecord
@@ -125,6 +126,22 @@ def share_of_records(state: State, names: Sequence[str]) -> float:
     """Return these sites' share of all training records."""
     total = sum(state.clients[name].profile.num_examples for name in _expected_sites(state))
     return sum(state.clients[name].profile.num_examples for name in names) / max(1, total)
+
+
+def coverage_warning(manifest: Manifest, state: State) -> str:
+    """Return a warning for a leakage test if the global adapter has not been trained on every record, or else ""."""
+    rounds = state.lineage_of(state.adapter_round)
+    if rounds and state.training and state.training.passes is not None:
+        sites = participation_in(state, manifest, state.adapter_round)
+        fewest = round(min(site.passes for site in sites if site.updates), 2)
+        return f"The adapter holds {fewest:g} passes over a site's records. {UNTRAINED_RECORDS}" if fewest < 1 else ""
+    if cut := sum(each.update.partial is not None for n in rounds for each in state.history[n - 1].contributions):
+        return f"The adapter holds {cut} partial updates. {UNTRAINED_RECORDS}"
+    parts = manifest.epoch_parts
+    covered = len({number % parts for number in rounds})
+    if covered in {0, parts} or (state.training or manifest.training).local_steps:
+        return ""
+    return f"The adapter's rounds covered {covered} of the {parts} parts of an epoch. {UNTRAINED_RECORDS}"
 
 
 @lru_cache(maxsize=4)  # a status is built often, and this reads every update of every round

@@ -11,7 +11,7 @@ from raflora.common.reports.report import Estimate
 from raflora.common.telemetry.metric_names import BASELINES, LOSS, SCORES, WHOLE_ANSWERS
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.state import Client, State
-from raflora.coordinator.federation.transitions.scoring import is_scorer
+from raflora.coordinator.federation.transitions.audits import is_scorer
 from raflora.coordinator.watching.answer import Answer, capitalized
 from raflora.coordinator.watching.main_score import (
     MIN_TEST_RECORDS,

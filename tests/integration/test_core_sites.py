@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import torch
 from coordinators import config_of, observing, serving
+from ledger_entries import trainings_in
 from peft import PeftModel
 from tiny_models import SIDES, VIT_ORDER, save_vit, side_images
 from transformers import ViTForImageClassification
@@ -17,7 +18,6 @@ from raflora.common.lora.codec import Layout, decode
 from raflora.common.lora.core_matrix import core_spec
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import status_pb2
-from raflora.worker.agent.privacy.ledger import trainings_in
 from raflora.worker.agent.run import work
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.policy_config import PrivacyPolicy, SitePolicy

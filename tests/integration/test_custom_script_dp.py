@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from coordinators import Observer, observing, serving
+from ledger_entries import trainings_in
 from own_sites import Tiny, beside, custom_federation, site_file, take_part
 from own_trainer import HEAD, trainer_of
 from tiny_models import save_bert
@@ -16,7 +17,6 @@ from transformers import TrainerCallback
 import raflora
 from raflora.common.errors import Evicted
 from raflora.v1 import admin_pb2, status_pb2
-from raflora.worker.agent.privacy.ledger import trainings_in
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]

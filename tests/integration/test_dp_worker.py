@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from coordinators import observing, serving
 from faults.workers import TRAINER, tiny_federation, worker_config
+from ledger_entries import trainings_in
 from rich.console import Console
 from worker_site import Site, evaluate, scripted_site, train
 
@@ -16,7 +17,7 @@ from raflora.cli.main import main
 from raflora.cli.watching.screens import clients_table, status_screen
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import status_pb2
-from raflora.worker.agent.privacy.ledger import LedgerDamaged, trainings_in
+from raflora.worker.agent.privacy.ledger import LedgerDamaged
 from raflora.worker.agent.run import work
 from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from coordinators import serving
+from ledger_entries import trainings_in
 from masking_sites import stored
 from task_cases import CASES
 from trainer_fork_server import with_torch
@@ -24,7 +25,6 @@ from raflora.coordinator.secure_aggregation import merging
 from raflora.worker.agent.auth.certificates import identity_in, key_in
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.loop import Agent
-from raflora.worker.agent.privacy.ledger import trainings_in
 from raflora.worker.agent.run import work
 from raflora.worker.agent.tasks.runner import TaskRunner
 from raflora.worker.config import WorkerConfig

@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 from coordinators import serving
+from ledger_entries import trainings_in
 from masking_sites import stored
 from own_sites import Tiny, beside, custom_federation, site_file, take_part
 from own_trainer import HEAD, examples, trainer_of
@@ -15,7 +16,6 @@ from transformers import TrainerCallback
 
 import raflora
 from raflora.cli.support.roles import settings_of
-from raflora.worker.agent.privacy.ledger import trainings_in
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
 

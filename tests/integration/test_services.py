@@ -25,6 +25,7 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
+from memory_journal import MemoryJournal
 from structlog.testing import capture_logs
 
 from raflora.cli.watching.screens import traffic_line
@@ -34,7 +35,6 @@ from raflora.common.version import software_version
 from raflora.coordinator.server import SERVICES, run_coordinator
 from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.stores.blobs import FileBlobs
-from raflora.coordinator.stores.journal import MemoryJournal
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.worker.agent.messages import Outcome, Progress, TaskKind
 from raflora.worker.agent.transport.client import CoordinatorClient, Credentials

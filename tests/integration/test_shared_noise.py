@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from coordinators import Observer, serving
 from identities import Identities, channel_as
+from ledger_entries import trainings_in
 from masking_sites import RANKS, site_of, stored
 from reference_runs import TRAINER, _config
 from trainer_fork_server import without_torch
@@ -14,7 +15,6 @@ from raflora.cli.joining.shared_noise import check_pinned_keys, is_new_consent, 
 from raflora.common.auth.identity import Role
 from raflora.common.errors import ConfigError
 from raflora.v1 import status_pb2
-from raflora.worker.agent.privacy.ledger import trainings_in
 from raflora.worker.agent.run import work
 from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.site_state import egress

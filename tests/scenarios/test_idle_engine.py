@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from memory_journal import MemoryJournal
 from rounds import EVERYBODY, RULES, claims, joins
 
 import raflora.coordinator.engine
@@ -16,7 +17,6 @@ from raflora.coordinator.federation.requests import Initialize, Request
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.step import Transition, step
 from raflora.coordinator.stores.entry import Entry
-from raflora.coordinator.stores.journal import MemoryJournal
 
 HOURS_SECONDS = 3 * 3600.0
 LONGEST_NAP_SECONDS = 5.0

@@ -3,13 +3,14 @@
 import pytest
 from coordinators import config_of, serving
 from group_bench import site
+from ledger_entries import trainings_in
 from masking_sites import stored
 from structlog.testing import capture_logs
 from tiny_models import LLAMA_ORDER
 from trainer_fork_server import with_torch
 
 from raflora.coordinator.defaults import default_settings
-from raflora.worker.agent.privacy.ledger import interrupted_training, trainings_in
+from raflora.worker.agent.privacy.ledger import interrupted_training
 from raflora.worker.agent.run import work
 from raflora.worker.config import CoordinatorAddress
 from raflora.worker.policy_config import PrivacyPolicy, SitePolicy

@@ -21,7 +21,7 @@ from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import LocalData, load_data
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, evaluate_by
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
-from raflora.worker.trainer.model.merge import MergeRequest, merge, named_answer_ends
+from raflora.worker.trainer.model.merge import MergeRequest, merge
 from raflora.worker.trainer.tasks.language.chat_templates import answer_ends
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import EXACT, GENERATION, EvaluationPlan
@@ -109,11 +109,6 @@ def test_a_merged_model_stops_generating_at_the_end_of_turn_token(taught: Taught
     assert tokenizer.decode(said) == ANSWER + FOREIGN_END
     ends = json.loads((folder / "generation_config.json").read_text())["eos_token_id"]
     assert ends == tokenizer.convert_tokens_to_ids([EOS, FOREIGN_END])
-
-
-def test_the_end_tokens_are_available_by_name_for_export(taught: Taught, tmp_path: Path) -> None:
-    assert named_answer_ends(ModelConfig(path=str(taught.model.folder), offline=True)) == {EOS: 1, FOREIGN_END: 3}
-    assert named_answer_ends(ModelConfig(path=str(tmp_path), offline=True)) == {}, "the folder has no tokenizer"
 
 
 def merged(taught: Taught, around: Path) -> Path:

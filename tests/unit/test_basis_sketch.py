@@ -5,11 +5,12 @@ import json
 
 import numpy as np
 import pytest
+from core_adapters import prepare_for_core_training
 from tiny_models import LLAMA_ORDER, PLAN, remainder_above, same, tiny_llama, word_problems
 from transformers import GPT2Config, GPT2LMHeadModel, set_seed
 
 from raflora.common.lora.adapter import Adapter, Factors, ModuleShape, initial_adapter, slice_adapter
-from raflora.common.lora.core_matrix import directions, directions_of, prepare_for_core_training
+from raflora.common.lora.core_matrix import directions, directions_of
 from raflora.common.moments_and_sketches.basis_sketch import initial_factors
 from raflora.coordinator.moments_and_sketches.data_bases import mean_sketch
 from raflora.worker.config import DataConfig, ModelConfig

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from coordinators import SPEC, config_of
 from lone_site import KEY, Site, blobs_of, lonely, running
+from memory_journal import MemoryJournal
 from pydantic import ValidationError
 from rounds import ADA, EVERYBODY, after, joins, lost, one_round, started
 
@@ -24,7 +25,6 @@ from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.servicers.status_view import status_of
 from raflora.coordinator.settings_checks import check_unchanged
 from raflora.coordinator.settings_rules import rules_of
-from raflora.coordinator.stores.journal import MemoryJournal
 from raflora.coordinator.watching.warnings import evaluation_warnings, warnings_of
 
 PAPER = MethodOptions("raflora")
@@ -171,7 +171,7 @@ def test_the_stopping_rules_can_change_after_a_restart(tmp_path: Path) -> None:
     assert manifest.digest == other.digest
     check_unchanged(Manifest.from_content(manifest.content), after_restart)
     assert rules_of(manifest).stopping == StoppingRules("accuracy", tie_metric="eval_loss")
-    assert other.rules.stopping == StoppingRules("eval_loss", False, True, 0.1, 3)
+    assert rules_of(other).stopping == StoppingRules("eval_loss", False, True, 0.1, 3)
 
 
 @pytest.mark.parametrize(

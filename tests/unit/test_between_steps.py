@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from coordinators import BASE_MODEL, SPEC
 from lone_site import DIGEST, blobs_of, lonely, running
+from memory_journal import MemoryJournal
 
 from raflora.common.errors import TooBusy
 from raflora.common.system import failpoints
 from raflora.coordinator.federation.requests import Outcome
 from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.stores.entry import Entry
-from raflora.coordinator.stores.journal import MemoryJournal
 
 
 @pytest.fixture(autouse=True)

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from raflora.worker.agent.tasks.records_version import version_of
+from raflora.worker.agent.tasks.evaluation import version_of
 from raflora.worker.config import DataConfig
 from raflora.worker.data.columns.checks import Table
 from raflora.worker.data.references import references_of

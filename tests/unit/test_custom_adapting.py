@@ -10,8 +10,7 @@ from tiny_models import random_adapter, remainder_above
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from raflora.common.lora.adapter import slice_adapter
-from raflora.worker.trainer.custom.adapting import adapt
-from raflora.worker.trainer.custom.weight_check import warn_if_modified
+from raflora.worker.trainer.custom.adapting import adapt, warn_if_modified
 from raflora.worker.trainer.model.adapter import make_trainable, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder

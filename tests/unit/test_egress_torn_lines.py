@@ -3,8 +3,9 @@
 from pathlib import Path
 
 import pytest
+from ledger_entries import trainings_in
 
-from raflora.worker.agent.privacy.ledger import LedgerDamaged, trainings_in
+from raflora.worker.agent.privacy.ledger import LedgerDamaged
 from raflora.worker.site_state import egress
 
 TIME = "2026-01-01T00:00:00+00:00"

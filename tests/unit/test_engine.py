@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from engines import FOUND, ROUND_ONE, Bench, WatchedJournal, play
+from memory_journal import MemoryJournal
 from rounds import ADA, BOB, CEM, EVERYBODY, RULES, claims, joins, publishes, trains
 from structlog.testing import capture_logs
 
@@ -28,7 +29,7 @@ from raflora.coordinator.federation.state import Membership, Phase, State
 from raflora.coordinator.federation.step import Command, pending
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.event_codec import event_of, snapshot_of, state_of
-from raflora.coordinator.stores.journal import MemoryJournal, SqlJournal
+from raflora.coordinator.stores.journal import SqlJournal
 
 
 @pytest.fixture(params=["memory", "sqlite"])

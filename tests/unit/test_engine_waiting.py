@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 from engines import FOUND, ROUND_ONE, Bench, WatchedJournal, play
+from memory_journal import MemoryJournal
 from rounds import ADA, BOB, CEM, EVERYBODY, RULES, joins, publishes, trains
 
 import raflora.coordinator.engine
@@ -12,7 +13,6 @@ from raflora.common.errors import TooBusy
 from raflora.coordinator.engine import Engine
 from raflora.coordinator.federation.requests import Evict, Pause, Resume, Tick
 from raflora.coordinator.federation.state import Membership, Phase
-from raflora.coordinator.stores.journal import MemoryJournal
 
 
 async def test_a_waiting_client_is_woken_only_by_changes_that_concern_it() -> None:

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from aggregation_cases import Federation, factors_of, federations, quick
+from core_adapters import prepare_for_core_training
 from dense_reference import lam_of, raflora, truncated
 from hypothesis import given
 from hypothesis import strategies as st
@@ -28,13 +29,7 @@ from raflora.common.lora.adapter import (
     slice_adapter,
 )
 from raflora.common.lora.codec import Layout, WireDtype, encode
-from raflora.common.lora.core_matrix import (
-    balanced,
-    directions,
-    directions_of,
-    prepare_for_core_training,
-    slice_and_core_spec,
-)
+from raflora.common.lora.core_matrix import balanced, directions, directions_of, slice_and_core_spec
 from raflora.common.recipe.versions import FIRST
 from raflora.coordinator.aggregation.clipping import ChangeRule
 from raflora.coordinator.aggregation.method import MethodOptions

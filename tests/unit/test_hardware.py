@@ -26,8 +26,7 @@ from raflora.worker.device.hardware import (
 from raflora.worker.trainer.accelerator import num_devices, warn_about_device
 from raflora.worker.trainer.dp.dp_sgd import BLOCK_SAMPLES, NormalStream
 from raflora.worker.trainer.model.adapter import load_model
-from raflora.worker.trainer.model.base_model import device_of, digest_of_weights
-from raflora.worker.trainer.model.digest_cache import remembered_digest
+from raflora.worker.trainer.model.base_model import device_of, digest_of_weights, remembered_digest
 from raflora.worker.trainer.model.precision import overflows
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.task import ModelError

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 from lone_site import KEY, blobs_of, lonely, running
+from memory_journal import MemoryJournal
 
 from raflora.common.errors import InvalidRequest, RafloraError, TooManyExamples
 from raflora.coordinator.federation.requests import Outcome, SubmitEvaluation
 from raflora.coordinator.federation.rounds import Evaluation, Kind
 from raflora.coordinator.service import CoordinatorService
-from raflora.coordinator.stores.journal import MemoryJournal
 
 # The metrics that worker/trainer reports in updates and evaluations.
 OF_SHARES = ("accuracy", "accuracy_norm", "exact_match", "token_accuracy", "whole_answers", "f1", "precision", "recall")

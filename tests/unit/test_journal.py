@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from journal_promises import JournalPromises, entries, entry
+from memory_journal import MemoryJournal
 from sqlalchemy.exc import OperationalError
 
 from raflora.common.errors import (
@@ -23,7 +24,7 @@ from raflora.common.errors import (
 )
 from raflora.coordinator.stores import journal as journal_module
 from raflora.coordinator.stores.database import public_name
-from raflora.coordinator.stores.journal import Journal, MemoryJournal, SqlJournal
+from raflora.coordinator.stores.journal import Journal, SqlJournal
 
 
 class TestMemoryJournal(JournalPromises):

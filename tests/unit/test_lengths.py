@@ -17,7 +17,7 @@ from raflora.common.reports.preprocessing import CHAT, Preprocessing, settings_b
 from raflora.worker.agent.messages import HandshakeResult, ModelRequest
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.measuring.length_survey import survey_lengths
+from raflora.worker.trainer.measuring.data_preview import survey_lengths
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import LengthSurvey

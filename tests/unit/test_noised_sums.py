@@ -7,6 +7,7 @@ from itertools import combinations
 
 import numpy as np
 import pytest
+from ledger_entries import trainings_in
 from rounds import after, founded, joins
 
 from raflora.common.errors import InvalidRequest
@@ -28,7 +29,7 @@ from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.global_adapter.merging import MAX_SHARE
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.messages import Blob, Task, TaskKind
-from raflora.worker.agent.privacy.ledger import FILE, spend, trainings_in
+from raflora.worker.agent.privacy.ledger import FILE, spend
 from raflora.worker.agent.privacy.report import report_on
 from raflora.worker.agent.privacy.spending import NoisedSumBudget
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig

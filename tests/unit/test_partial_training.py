@@ -10,8 +10,8 @@ from transformers import TrainerControl, TrainerState
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.partial_training import TimeLimit, partial_weight
 from raflora.simulation.engine.traffic import Speed, timing_of
-from raflora.worker.agent.progress_log import ProgressLog
-from raflora.worker.agent.transport.link_speed import LinkSpeed
+from raflora.worker.agent.context import LinkSpeed
+from raflora.worker.agent.tasks.context import ProgressLog
 from raflora.worker.trainer.time_limit import StopInTime
 from raflora.worker.trainer_protocol import ProgressMade
 

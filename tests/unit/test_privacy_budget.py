@@ -7,6 +7,7 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
+from ledger_entries import trainings_in
 from tiny_models import PLAN
 
 from raflora.common.errors import ConfigError
@@ -21,7 +22,7 @@ from raflora.worker.agent.privacy.disclosure import (
     reported_progress,
     reported_speed,
 )
-from raflora.worker.agent.privacy.ledger import FILE, LedgerDamaged, spend, trainings_in
+from raflora.worker.agent.privacy.ledger import FILE, LedgerDamaged, spend
 from raflora.worker.agent.privacy.report import report_on
 from raflora.worker.config import DataConfig, LaunchConfig, ModelConfig, WorkerConfig
 from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
@@ -213,7 +214,7 @@ from pathlib import Path
 from raflora.common.system.failpoints import arm_as_planned
 from raflora.worker.agent.messages import Blob, Task, TaskKind
 from raflora.worker.agent.privacy.ledger import spend
-from raflora.worker.config import PrivacyPolicy
+from raflora.worker.policy_config import PrivacyPolicy
 from raflora.common.lora.training_plan import TrainingPlan
 
 folder, plan = Path(sys.argv[1]), TrainingPlan(0.01, 10, 0.0, 4, 0.0, 1.0, 0, 1)

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from coordinators import BASE_MODEL, SPEC
 from lone_site import CONTENT, DIGEST, KEY, RANK, HeldJournal, blobs_of, lonely, running, stream
+from memory_journal import MemoryJournal
 
 import raflora.coordinator.incoming.intake
 import raflora.coordinator.stores.uploads
@@ -22,7 +23,6 @@ from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.incoming.intake import Intake
 from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.stores.blobs import FileBlobs
-from raflora.coordinator.stores.journal import MemoryJournal
 from raflora.coordinator.stores.uploads import ChunkReceiver
 
 

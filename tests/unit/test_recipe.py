@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 from coordinators import SPEC, config_of
+from core_adapters import prepare_for_core_training
 
 from raflora.common.errors import ConfigError, CorruptStore
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, initial_adapter, slice_adapter
-from raflora.common.lora.core_matrix import prepare_for_core_training
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.defaults import BY_TASK
 from raflora.common.recipe.families import layer_factor

@@ -5,8 +5,7 @@ import json
 import pytest
 
 from raflora.worker.config import DataConfig
-from raflora.worker.data.source import Source
-from raflora.worker.readers.record_size import MAX_RECORD_BYTES
+from raflora.worker.data.source import MAX_RECORD_BYTES, Source
 from raflora.worker.readers.rows import DataError
 
 HALF = MAX_RECORD_BYTES // 2

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from masked_merge import MaskedJob, aggregate_masked
 from masked_sums import LIMIT, SCALING, Site, change_of, roster_of, sites_of, summed, trained_at, without
 
 from raflora.common.errors import CorruptTransfer, InvalidRequest
@@ -31,7 +32,7 @@ from raflora.common.secure_aggregation.vectors import METERS, pieces_of, segment
 from raflora.coordinator.aggregation import secure_aggregation
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
-from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, MaskedJob, aggregate_masked, mean_change
+from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, mean_change
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.secure_aggregation.secrets import Secrets, agree_on_sharers, reveal_shares, share
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining

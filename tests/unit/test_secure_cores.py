@@ -4,20 +4,21 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from core_adapters import prepare_for_core_training
+from masked_merge import MaskedJob, aggregate_masked
 from masked_sums import ATTEMPT, roster_of, sites_of, summed
 from rounds import after, joins, opened, started
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, initial_adapter, slice_adapter
 from raflora.common.lora.codec import Layout, encode
-from raflora.common.lora.core_matrix import prepare_for_core_training, slice_and_core_spec
+from raflora.common.lora.core_matrix import slice_and_core_spec
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.secure_aggregation.messages import Offer, read_offer
 from raflora.common.secure_aggregation.quantization import from_words, to_words, usual_change
 from raflora.common.secure_aggregation.training_roster import muon_reach, steps_in, training_roster
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
-from raflora.coordinator.aggregation.secure_aggregation import MaskedJob, aggregate_masked
 from raflora.coordinator.federation.ranks import cohort_of
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.global_adapter.merging import MergedRound

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from coordinators import BASE_MODEL, SPEC, config_of
 from engines import Monotonic
+from memory_journal import MemoryJournal
 from rounds import ADA, BOB, CEM, RANKS, after, claims, joins, started
 
 from raflora.coordinator.aggregation.certificate import RoundCertificate
@@ -21,7 +22,6 @@ from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.servicers.status_view import FRESH_CLIENTS, SHARED_SECONDS_A_CLIENT, SharedStatus, rounds_of
 from raflora.coordinator.stores.blobs import FileBlobs
-from raflora.coordinator.stores.journal import MemoryJournal
 from raflora.v1 import status_pb2 as pb
 
 REPORT = RoundReport(

@@ -12,7 +12,6 @@ from pyarrow import parquet
 from structlog.testing import capture_logs
 
 from raflora.common.text.text_files import read_text
-from raflora.worker.readers.csv_rows import csv_dialect
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import DataError, Row
@@ -65,11 +64,6 @@ def test_text_is_decoded_and_decompressed(tmp_path: Path, encoding: str) -> None
     (tmp_path / "b.CSV.gz").write_bytes(gzip.compress(content))
     (tmp_path / "named as if it were not packed.csv").write_bytes(gzip.compress(content))
     assert [pairs(path) for path in tmp_path.iterdir()] == [[("Refusé 拒否", "card")]] * 3
-
-
-def test_the_header_determines_the_csv_dialect() -> None:
-    assert csv_dialect("text; label\r\n") == {"delimiter": ";", "skipinitialspace": True}
-    assert csv_dialect("text,label\n") == {"delimiter": ",", "skipinitialspace": False}
 
 
 def test_null_bytes_do_not_change_the_detected_encoding(tmp_path: Path) -> None:

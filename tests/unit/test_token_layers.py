@@ -6,6 +6,7 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
+from core_adapters import prepare_for_core_training
 from model_families import DECODER, LAYERS, OPT, T5, TEXTS, save_model
 from task_cases import CASES
 from tiny_models import PLAN, random_adapter, same
@@ -13,7 +14,7 @@ from vision_models import FAMILIES as VISION_FAMILIES
 from vision_models import save_vision_model
 
 from raflora.common.lora.adapter import Adapter, initial_adapter
-from raflora.common.lora.core_matrix import name_of_core, prepare_for_core_training
+from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.moments_and_sketches.moments import has_data, name_of_moments
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import LocalData

@@ -15,9 +15,8 @@ from raflora.coordinator.federation.provenance import privacy_record
 from raflora.coordinator.federation.requests import Initialize, Join, Leave, PublishHead, RollBack, Withdraw
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Phase, Profile, State
-from raflora.coordinator.servicers.federation import _claim
+from raflora.coordinator.servicers.federation_messages import claim_of
 from raflora.coordinator.servicers.status_view import _privacy_sentence
-from raflora.coordinator.settings_rules import rules_of
 from raflora.coordinator.stores.event_codec import entry_of, snapshot_of, state_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.replay import replay
@@ -104,7 +103,7 @@ def test_head_statistics_count_and_have_a_budget_only_as_noised_sums(is_private,
 def test_a_snapshot_without_the_claims_is_replaced_by_a_replay(tmp_path):
     state = State()
     events = []
-    for act in (Initialize(rules_of(founded(num_rounds=4)), "manifest", "adapter-0"), *CHANGES):
+    for act in (Initialize(founded(num_rounds=4).rules, "manifest", "adapter-0"), *CHANGES):
         made = transition(state, act)
         state = made.state
         events += made.events
@@ -140,7 +139,7 @@ def test_each_parameter_is_the_weaker_one():
 
 def test_the_name_of_a_column_is_bounded_and_stays_text():
     sent = pb.PrivacyClaim(epsilon=1, delta=1e-5, unit="group", group_by="<b>|[a](b)\n\x1b" + "x" * 10_000)
-    claim = _claim(pb.RankProfile(privacy=sent))
+    claim = claim_of(pb.RankProfile(privacy=sent))
     assert (len(claim.group_by), claim.group_by.isprintable()) == (100, True)
     [(_, _, budget, _)] = site_rows([SiteRecord("a", 1, **vars(claim))])
     assert r"per \<b\>\|\[a\]" in escaped(budget)

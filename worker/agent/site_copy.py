@@ -29,12 +29,12 @@ from raflora.worker.agent.personalization.history import (
     BEST,
     Federation,
     TrainingHistory,
+    note_missed_rounds,
     read_history,
     record_best,
     record_result,
 )
 from raflora.worker.agent.personalization.messages import with_state_dir
-from raflora.worker.agent.personalization.missed_rounds import note_missed_rounds
 from raflora.worker.agent.personalization.retention import check_retention
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.site_model import site_model

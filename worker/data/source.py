@@ -3,8 +3,9 @@
 This module imports no torch, and leaves no copy of a local file's records.
 """
 
+import re
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum
@@ -42,7 +43,6 @@ from raflora.worker.readers.folders import (
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.parquet_rows import with_class_names
 from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of, named_errors, read_rows
-from raflora.worker.readers.record_size import within_limit
 from raflora.worker.readers.rows import ClassName, DataError, Row
 from raflora.worker.site_state.split_rule import SplitRule
 
@@ -55,6 +55,8 @@ _ARCHIVES = (".zip", ".tar", ".bz2", ".xz", ".lz4", ".h5", ".hdf5")  # which onl
 _EXPECTED = (
     f"a file that ends in {', '.join(FILE_KINDS)} is expected, or a folder of these or of .txt and .md documents"
 )
+MAX_RECORD_BYTES = 2_000_000  # in UTF-8, a long book; a tokenizer needs hundreds of bytes per token, or aborts
+_ENCODED_FILE = re.compile(r"data:[\w/+.-]+;base64,|[\w+/=\\\r\n-]{1024}", re.ASCII)
 
 
 class Layout(Enum):
@@ -400,6 +402,18 @@ def source_to_predict(path: Path, config: DataConfig, task: str = "") -> Source:
     return Source(str(path), config.subset, split, task, config.documents is False, Role.PREDICTION, config)
 
 
+def within_limit(rows: Iterable[Row], *, ignored: Collection[str], may_hold_files: bool) -> Iterator[Row]:
+    """Yield the records. Raises DataError for one with too much text. Embedded images and recordings do not count."""
+    for row in rows:
+        cells = [cell for name, cell in row.values.items() if name not in ignored]
+        if (size := _text_bytes_in(cells, may_hold_files=may_hold_files)) > MAX_RECORD_BYTES:
+            raise DataError(
+                f"{row.where}: this record has {size:,} bytes of text, and the limit is {MAX_RECORD_BYTES:,}; divide "
+                "it into several, or list a column that is not needed in data.ignore_columns"
+            )
+        yield row
+
+
 def _check_certain(listing: Listing, config: DataConfig) -> None:
     """Raise DataError, with the settings that decide, if the role of some files is doubtful."""
 
@@ -477,3 +491,17 @@ def _outside(cache: str | None, cell: Any) -> Any:
     if cache and isinstance(cell, dict) and str(cell.get("path")).startswith(cache):
         return {**cell, "bytes": Path(cell["path"]).read_bytes()}
     return cell
+
+
+def _text_bytes_in(cells: list[Any], *, may_hold_files: bool) -> int:
+    size = 0
+    while cells:
+        cell = cells.pop()
+        if isinstance(cell, str):
+            if not (may_hold_files and _ENCODED_FILE.match(cell)):
+                size += len(cell if cell.isascii() else cell.encode(errors="replace"))
+        elif isinstance(cell, Mapping):
+            cells += cell.values()
+        elif isinstance(cell, list | tuple) and cell and not isinstance(cell[0], int | float):
+            cells += cell
+    return size

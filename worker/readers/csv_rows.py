@@ -1,7 +1,6 @@
 """Reader for CSV and TSV files that detects the separator and skips any lines above the header."""
 
 import csv
-import io
 import re
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -85,12 +84,6 @@ def csv_lines(path: Path, columns: Columns) -> Iterator[Line]:
                     yield Line(where, cells)
         except csv.Error as error:
             raise DataError(f"{path}, line {reader.line_num}: not CSV: {error}") from None
-
-
-def csv_dialect(header: str) -> dict[str, Any]:
-    """Detect the separator from the first line of a CSV file and return it as arguments for the csv module."""
-    dialect = _detect_dialect(io.StringIO(header, newline=""), Columns(()), "")
-    return {"delimiter": dialect.separator, "skipinitialspace": dialect.has_spaces}
 
 
 def _is_unquoted(file: TextIO) -> bool:

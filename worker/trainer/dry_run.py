@@ -32,8 +32,7 @@ from raflora.worker.trainer.accelerator import limit_memory, shares_memory
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.general_chat import general_chat
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter
-from raflora.worker.trainer.model.base_model import device_of
-from raflora.worker.trainer.model.digest_cache import DIGEST_FILE
+from raflora.worker.trainer.model.base_model import DIGEST_FILE, device_of
 from raflora.worker.trainer.out_of_memory import failing_in_time, free_memory
 from raflora.worker.trainer.replay_step import Conversations
 from raflora.worker.trainer.tasks.language.language_trainer import LOGIT_BYTES, MAX_LOGITS_BYTES, needs_tiles

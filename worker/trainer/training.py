@@ -49,8 +49,7 @@ from raflora.worker.trainer.optim.muon import Whitening
 from raflora.worker.trainer.optim.step import StepOptions, muon_steps
 from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.replay_step import Conversations, ReplayStep
-from raflora.worker.trainer.tasks.subsets import subset_of
-from raflora.worker.trainer.tasks.task import Collator
+from raflora.worker.trainer.tasks.task import Collator, subset_of
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
 from raflora.worker.trainer_protocol import Diverged
 

@@ -1,10 +1,13 @@
-"""Leakage tests at all sites: an evaluation of the global adapter, once training has finished or is paused."""
+"""The rounds in which the sites examine an adapter once training has finished or is paused.
+
+One is a leakage test of the global adapter. In the other, they generate answers with the best and the initial adapter.
+"""
 
 from collections.abc import Iterable, Sequence
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.modes import Protection
-from raflora.common.reports.sums import LEAKAGE
+from raflora.common.reports.sums import ANSWER_SCORES, LEAKAGE
 from raflora.coordinator.federation.events import AuditRequested, RoundOpened
 from raflora.coordinator.federation.ranks import cohort_of
 from raflora.coordinator.federation.requests import NOTHING, Decision, Outcome, RequestAudit
@@ -37,6 +40,22 @@ def quantity_round(state: State, quantity: str, sites: Sequence[Client], now: fl
     attempt = FIRST_REQUESTED_ATTEMPT + len(state.audits) + len(state.scorings)
     deadline = now + rules.round_deadline_seconds
     return RoundOpened(Kind.EVALUATE, state.round, attempt, now, deadline, cohort_of(rules, sites), quantity)
+
+
+def due_scoring(state: State, now: float) -> RoundOpened | None:
+    """Return the event that opens a finished federation's scoring. One without a result recurs after more rounds."""
+    earlier = (each for each in state.scorings if each.round == state.result_round)
+    if not state.result_round or any(each.sums or each.after_round == state.round for each in earlier):
+        return None
+    sites = [client for client in state.active_clients if is_scorer(state, client)]
+    return quantity_round(state, ANSWER_SCORES, sites, now) if sites else None
+
+
+def is_scorer(state: State, client: Client) -> bool:
+    """Return whether a client has offered answer scores, and is among those whose results select the best adapter."""
+    rules = state.known_rules
+    profile = client.profile
+    return rules.scores_answers and profile.scores_answers and profile.evaluates_only == rules.stopping.is_central
 
 
 def _is_idle(state: State) -> bool:

@@ -16,7 +16,7 @@ from raflora.coordinator.federation.ranks import cohort_of
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.federation.scores import reason_to_stop
 from raflora.coordinator.federation.state import Phase, State
-from raflora.coordinator.federation.transitions.audits import due_audit
+from raflora.coordinator.federation.transitions.audits import due_audit, due_scoring
 from raflora.coordinator.federation.transitions.deadlines import (
     ProgressTimes,
     first_end,
@@ -36,7 +36,6 @@ from raflora.coordinator.federation.transitions.invitations import missing_invit
 from raflora.coordinator.federation.transitions.masked_rounds import ANSWERS, abandon_attempt, after_step, needed
 from raflora.coordinator.federation.transitions.planning import due_plan
 from raflora.coordinator.federation.transitions.repeated_sums import next_cohort, pause_for_other_members
-from raflora.coordinator.federation.transitions.scoring import due_scoring
 from raflora.coordinator.federation.transitions.sizing import due_sizing
 
 

@@ -9,7 +9,7 @@ from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.head_statistics import OutputLayer, output_layer_for
 from raflora.common.lora.statistics_file import MAX_WIDTH
 from raflora.common.modes import Protection
-from raflora.common.reports.counts import MAX_CLASSES, CountLimits, CountsStatus, class_names, explain_status
+from raflora.common.reports.counts import MAX_CLASSES, CountLimits, CountsStatus, class_names
 from raflora.common.reports.data_summary import DataSummary, disclosed
 from raflora.common.reports.preprocessing import (
     MAX_TEMPLATE_CHARACTERS,
@@ -109,11 +109,6 @@ def will_score(offer: ReportOffer, policy: SitePolicy, loaded: Loaded, *, is_pri
     if loaded.num_test_examples < fewest:
         log.info("too few test records to send answer scores", test_records=loaded.num_test_examples, fewest=fewest)
     return loaded.num_test_examples >= fewest
-
-
-def reason_to_withhold(config: WorkerConfig) -> str:
-    """Return why these settings rule out head statistics, or an empty string."""
-    return "" if (status := _status(config, HEAD_STATISTICS)) is CountsStatus.SENT else explain_status(status)
 
 
 def offers_preprocessing(config: WorkerConfig, handshake: HandshakeResult) -> bool:

@@ -9,12 +9,17 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+import structlog
 from pydantic import TypeAdapter
 
+from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.epoch_parts import examples_in_round
 from raflora.common.recipe.rules import has_local_pass
 from raflora.common.settings_paths import located_in_state, paths_from, with_paths
 from raflora.common.system.durable import write_durably
+from raflora.worker.agent.guard.policy import steps_of
+from raflora.worker.agent.guard.validation import check_evaluation, check_plan
 from raflora.worker.agent.messages import Blob, FinalAdapter, Task, TaskKind
 from raflora.worker.agent.personalization.recipe import without_skew
 from raflora.worker.config import CUSTOM, DataConfig, WorkerConfig
@@ -29,6 +34,10 @@ _FILE = "past.json"
 _ASKED = "asked"
 _DIRECTORY = re.compile(r"^([\d.e-]+ of )?.*/")  # in a result of `held_out`
 _HUB_SPLIT = re.compile(r"\w[\w.-]*/[\w.-]+ \(\S+\)")  # likewise
+_MAX_ROUNDS = 1000
+_REFUSED = "the plan of the rounds that this site has missed is not used"
+
+log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
@@ -84,7 +93,7 @@ class TrainingHistory:
     spared: str | None = None  # the split that no round trained on, as `held_out` describes it; "" if none is known
     evaluation: EvaluationPlan = field(default_factory=EvaluationPlan)  # how the federation last evaluated
     best: ReceivedAdapter | None = None  # in BEST, if the federation has finished and its best round is not the last
-    missed: Mapping[int, TrainingPlan] = field(default_factory=dict)  # as `plans`; see missed_rounds.py
+    missed: Mapping[int, TrainingPlan] = field(default_factory=dict)  # as `plans`; see `note_missed_rounds`
     first_opt_outs: OptOutList | None = None  # when the site first trained; None if that is unknown
 
     @property
@@ -177,6 +186,35 @@ def with_absolute_paths(settings: Mapping[str, Any]) -> dict[str, Any]:
 def absolute_data(data: DataConfig) -> DataConfig:
     """Return the data settings as they are stored."""
     return DataConfig.model_validate(with_absolute_paths({"data": data.model_dump(mode="json")})["data"])
+
+
+def note_missed_rounds(config: WorkerConfig, result: FinalAdapter, num_examples: int) -> None:
+    """Record the plans of the rounds before a late site joined, for its personalization and local-only baseline.
+
+    That applies if they are at least half of all. The site's own rounds then had only a decayed learning rate.
+    """
+    past = read_history(config.state_dir)
+    if past is None or result.plan is None or not result.round:
+        return
+    num_missed = min(past.plans, default=result.round + 1) - 1
+    if 2 * num_missed < result.round:
+        return
+    try:
+        check_plan(result.plan, "result:")
+        check_evaluation(result.evaluation, "result:")
+    except InvalidRequest as error:
+        log.warning(_REFUSED, why=str(error))
+        return
+    steps = steps_of(result.plan, examples_in_round(result.plan, num_examples))
+    if not (
+        0 < steps <= config.policy.max_local_steps and 0 < result.plan.learning_rate <= config.policy.max_learning_rate
+    ):
+        log.warning(_REFUSED, why="it is outside policy.max_local_steps or policy.max_learning_rate")
+        return
+    plan = without_skew(result.plan if past.is_of_own_code else replace(result.plan, local_steps=max(1, int(steps))))
+    numbers = range(1, min(num_missed, _MAX_ROUNDS) + 1)
+    plans = {number: replace(plan, seed=plan.seed ^ number, part_number=number - 1) for number in numbers}
+    record_missed(config.state_dir, plans, result.evaluation)
 
 
 def _with_settings(past: TrainingHistory, settings: Mapping[str, Any]) -> TrainingHistory:

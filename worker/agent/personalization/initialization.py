@@ -6,7 +6,7 @@ from numpy.typing import NDArray
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.core_matrix import with_remainder
 from raflora.common.lora.remainder import Remainder
-from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import single_threaded_blas
 
 # The weight of each update. At full weight their sum overshoots, because both have learned much the same things.
 _SHARE = 0.7

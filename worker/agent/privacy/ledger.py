@@ -139,11 +139,6 @@ def entries_for_split(trainings: Sequence[LedgerEntry], split: str, *, is_test: 
     return [each for each in trainings if not split or each.split != split or (each.query in tests) == is_test]
 
 
-def trainings_in(state_dir: Path) -> tuple[LedgerEntry, ...]:
-    """Return the entries of `entries_in` without the noised counts."""
-    return tuple(each for each in entries_in(state_dir) if not each.is_count)
-
-
 def entries_in(state_dir: Path) -> tuple[LedgerEntry, ...]:
     """Return all ledger entries, oldest first. Raises LedgerDamaged if the file is unreadable or lacks an entry."""
     file = ledger_file(state_dir)

@@ -67,13 +67,10 @@ class PrivacyReport:
     shared_ledger: str = ""  # the file of the worker whose ledger this one uses
 
 
-def report_on(
-    state_dir: Path, policy: PrivacyPolicy | None, *, has_groups: bool = False, unit: PrivacyUnit = PrivacyUnit()
-) -> PrivacyReport:
+def report_on(state_dir: Path, policy: PrivacyPolicy | None, *, unit: PrivacyUnit = PrivacyUnit()) -> PrivacyReport:
     """Build the privacy report. Without `policy`, the budget is taken from the ledger's last entry.
 
-    `unit` is that of the site's settings, which holds where the ledger names none; `has_groups` stands for unnamed
-    groups. Raises LedgerDamaged.
+    `unit` is that of the site's settings, which holds where the ledger names none. Raises LedgerDamaged.
     """
     entries = entries_in(state_dir)
     left = _summarize_egress(state_dir)
@@ -81,7 +78,7 @@ def report_on(
     delta = (policy.delta if policy else None) or (last.delta if last else 0.0)
     alone = [replace(each, noise=each.own_noise or each.noise) for each in entries]
     counts = tuple(each for each in entries if each.is_count)
-    unit = _unit_of(entries, PrivacyUnit("group") if has_groups else unit)
+    unit = _unit_of(entries, unit)
     file = ledger_file(state_dir)
     return PrivacyReport(
         budget=policy.epsilon if policy else last.epsilon if last else 0.0,

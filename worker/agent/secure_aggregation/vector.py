@@ -39,8 +39,7 @@ from raflora.common.secure_aggregation.roster import Roster
 from raflora.common.secure_aggregation.training_roster import summed_core_limit
 from raflora.common.secure_aggregation.vectors import METERS, segment_words, tensors_in_order, wide_core_bytes
 from raflora.common.secure_aggregation.wide_sum import to_wide_words
-from raflora.common.system.blas import single_threaded_blas
-from raflora.common.system.threads import in_threads
+from raflora.common.system.threads import in_threads, single_threaded_blas
 from raflora.worker.agent.secure_aggregation.secrets import Secrets, masks_of
 
 _Float = TypeVar("_Float", np.float32, np.float64)

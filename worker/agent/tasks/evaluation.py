@@ -2,7 +2,9 @@
 
 import asyncio
 from base64 import b64decode
+from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 import structlog
 
@@ -10,6 +12,7 @@ from raflora.common.reports.counts import CountLimits, CountsStatus, decode_coun
 from raflora.common.reports.knowledge import FACT_COUNTS, Knowledge
 from raflora.common.reports.quantities import CLASS_COUNTS
 from raflora.common.reports.vectors import counts_vector, metric_vectors, summary_vectors
+from raflora.common.system.durable import write_durably
 from raflora.worker.agent.guard.counts_release import counting_for, release_of, sums_to_send
 from raflora.worker.agent.guard.report_offer import limits_of
 from raflora.worker.agent.personalization import history
@@ -17,8 +20,9 @@ from raflora.worker.agent.privacy.disclosure import reported_evaluation, reporte
 from raflora.worker.agent.tasks.context import TaskContext, check_finite
 from raflora.worker.agent.tasks.evaluation_sample import within_time
 from raflora.worker.agent.tasks.kinds import Report, ReportKind
-from raflora.worker.agent.tasks.records_version import version_of
 from raflora.worker.trainer_protocol import CheckFacts, Evaluated
+
+_VERSION_FILE = "test-versions.txt"  # the digest of each version, one per line
 
 log = structlog.get_logger()
 
@@ -116,3 +120,18 @@ class SliceEvaluation(ReportKind):
             shown["adapter"] = known
         log.info("evaluated", round=task.round, **shown)
         return evaluated
+
+
+def version_of(state_dir: Path, digest: str) -> int:
+    """Return the version of the test records with this digest. A new one is stored before it can be sent. Blocking.
+
+    The version counts their changes, which is all that the coordinator learns of them.
+    """
+    file = state_dir / _VERSION_FILE
+    digests = list[bytes]()
+    with suppress(FileNotFoundError):
+        digests = file.read_bytes().splitlines()
+    if digests[-1:] != [digest.encode()]:
+        digests.append(digest.encode())
+        write_durably(file, b"\n".join(digests), mode=0o600)
+    return len(digests) - 1

@@ -25,7 +25,7 @@ class Report:
     metrics: Mapping[str, float] = field(default_factory=dict)
     class_counts: bytes = b""  # empty for a secure sum
     counts_status: str = ""  # as in Evaluation
-    test_version: int = 0  # see records_version.py
+    test_version: int = 0  # see `version_of` in evaluation.py
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import asdict, fields
-from typing import Literal
+from typing import Literal, TypeVar
 
 from raflora.common.changes.references import ChangeTransfer, Patch
 from raflora.common.errors import InvalidRequest
@@ -25,54 +25,33 @@ from raflora.worker.agent.messages import (
     MaskedTask,
     ModelRequest,
     Outcome,
-    RankProfile,
     Task,
     TaskKind,
 )
 from raflora.worker.trainer_protocol import EvaluationPlan
 
+_Value = TypeVar("_Value", HandshakeResult, JoinResult, MaskedMember, MaskedTask, ModelRequest, Task)
+
 _MAX_TIME_LIMIT_SECONDS = 1e9  # a larger limit, or one that is not a number, stands for none
+
+
+def _read(kind: type[_Value], message: object, /, **converted: object) -> _Value:
+    """Build a dataclass from a message's fields of the same names, except for those that are already `converted`."""
+    copied = {field.name: getattr(message, field.name) for field in fields(kind) if field.name not in converted}
+    repeated = {
+        name: tuple(value) for name, value in copied.items() if not isinstance(value, str | bytes | int | float)
+    }
+    return kind(**(copied | repeated | converted))
 
 
 def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
     """Convert a handshake response."""
-    return HandshakeResult(
-        protocol=answer.protocol,
-        federation=answer.federation,
-        model=ModelRequest(
-            base_model=answer.model.base_model,
-            base_model_digest=answer.model.base_model_digest,
-            task=answer.model.task,
-            labels=tuple(answer.model.labels),
-            target_modules=tuple(answer.model.target_modules),
-            modules_to_save=tuple(answer.model.modules_to_save),
-            global_rank=answer.model.global_rank,
-            seed=answer.model.seed,
-            prefers_chat=answer.model.prefers_chat,
-            chat_template=answer.model.chat_template,
-            has_reference=answer.model.has_reference,
-        ),
-        batch_size=answer.batch_size,
-        lora_dropout=answer.lora_dropout,
-        rank_levels=tuple(answer.rank_levels),
-        memory_share=answer.memory_share,
-        trains_core=answer.trains_core,
+    return _read(
+        HandshakeResult,
+        answer,
+        model=_read(ModelRequest, answer.model),
         has_extra_core=answer.trains_core_beside,
         gives_whole_adapter=answer.hands_out_remainder,
-        min_organisations=answer.min_organisations,
-        software_version=answer.software_version,
-        wants_statistics=answer.wants_statistics,
-        wants_reports=answer.wants_reports,
-        initial_adapter_digest=answer.initial_adapter_digest,
-        wants_sums=tuple(answer.wants_sums),
-        sums_reports=answer.sums_reports,
-        epsilon=answer.epsilon,
-        plans_rounds=answer.plans_rounds,
-        max_passes=answer.max_passes,
-        uses_adapter_muon=answer.uses_adapter_muon,
-        freezes_token_layers=answer.freezes_token_layers,
-        uses_replay=answer.uses_replay,
-        wants_retention=answer.wants_retention,
     )
 
 
@@ -82,7 +61,7 @@ def join_request(enrolment: JoinDetails, me: Mapping[str, str], software_version
         protocol=enrolment.protocol,
         client_id=me["client_id"],
         enrol_key=me["enrol_key"],
-        profile=_profile(enrolment.profile),
+        profile=pb.RankProfile(**asdict(enrolment.profile)),
         base_model_digest=enrolment.base_model_digest,
         spec=_spec(enrolment.spec),
         software_version=software_version,
@@ -115,43 +94,7 @@ def result_of(answer: pb.PollTaskResponse, which: Literal["result", "best"] = "r
 
 def join_result_of(answer: pb.JoinResponse) -> JoinResult:
     """Convert a join response."""
-    return JoinResult(
-        lora_rank=answer.lora_rank,
-        manifest_digest=answer.manifest_digest,
-        heartbeat_seconds=answer.heartbeat_seconds,
-        wire_dtype=answer.wire_dtype,
-        status_sentence=answer.status_sentence,
-        rank_reason=answer.rank_reason,
-        warnings=tuple(answer.warnings),
-    )
-
-
-def _profile(profile: RankProfile) -> pb.RankProfile:
-    message = pb.RankProfile(
-        max_rank=profile.max_rank,
-        device=profile.device,
-        memory_bytes=profile.memory_bytes,
-        num_examples=profile.num_examples,
-        examples_per_second=profile.examples_per_second,
-        evaluates_only=profile.evaluates_only,
-        num_eval_examples=profile.num_eval_examples,
-        sends_statistics=profile.sends_statistics,
-        scores_answers=profile.scores_answers,
-        min_round_examples=profile.min_round_examples,
-        batched_examples=profile.batched_examples,
-    )
-    if profile.measured is not None:
-        message.measured.base_bytes = profile.measured.base_bytes
-        message.measured.bytes_per_rank = profile.measured.bytes_per_rank
-        message.measured.micro_batch = profile.measured.micro_batch
-        message.measured.quantization = profile.measured.quantization
-    if profile.privacy is not None:
-        message.privacy.epsilon = profile.privacy.epsilon
-        message.privacy.delta = profile.privacy.delta
-        message.privacy.shares_noise = profile.privacy.shares_noise
-        message.privacy.unit = profile.privacy.unit
-        message.privacy.group_by = profile.privacy.group_by
-    return message
+    return _read(JoinResult, answer)
 
 
 def download_chunk_of(message: bytes) -> Chunk:
@@ -207,28 +150,19 @@ def task_of(task: pb.Task) -> Task:
     """Convert a task. Raises InvalidRequest for a task kind that this version does not know."""
     if task.kind not in _KINDS:
         raise InvalidRequest(f"task of round {task.round}: kind {task.kind} is unknown to this version")
-    return Task(
+    return _read(
+        Task,
+        task,
         kind=_KINDS[task.kind],
-        round=task.round,
-        attempt=task.attempt,
-        lease_token=task.lease_token,
-        lora_rank=task.lora_rank,
-        scaling=task.scaling,
         adapter=_blob_of(task.adapter),
         plan=_plan_of(task.plan),
-        manifest_digest=task.manifest_digest,
-        num_rounds=task.num_rounds,
         evaluation=_evaluation_plan_of(task.evaluation),
         remainder=_blob_of(task.remainder) if task.HasField("remainder") else None,
         masked=_masked(task.masked) if task.HasField("masked") else None,
-        max_change=task.max_change,
-        deadline_seconds=task.deadline_seconds,
         time_limit_seconds=task.time_limit_seconds if 0 < task.time_limit_seconds < _MAX_TIME_LIMIT_SECONDS else 0.0,
         continues_round=task.continues_round if task.HasField("continues_round") else None,
-        steps_changed=task.steps_changed,
         rank_reason=plain(task.rank_reason, 200),
         rank_warning=plain(task.rank_warning, 400),
-        discarded_rounds=tuple(task.discarded_rounds),
         max_count_bytes=task.evaluation.max_count_bytes,
         reference=_blob_of(task.reference) if task.HasField("reference") else None,
         reference_remainder=_blob_of(task.reference_remainder) if task.HasField("reference_remainder") else None,
@@ -251,12 +185,8 @@ def _sum_request(request: pb.SumRequest) -> SumRequest:
 def _masked(task: pb.MaskedTask) -> MaskedTask:
     if task.step not in _STEPS:
         raise InvalidRequest(f"secure aggregation: step {task.step} is unknown to this version")
-    members = (
-        MaskedMember(m.client_id, m.lora_rank, m.keys, m.sealed, m.has_arrived, m.confirmation) for m in task.members
-    )
-    return MaskedTask(
-        _STEPS[task.step], task.min_organisations, tuple(members), task.offers_confirmation, task.offers_wide_cores
-    )
+    members = tuple(_read(MaskedMember, member) for member in task.members)
+    return _read(MaskedTask, task, step=_STEPS[task.step], members=members)
 
 
 def answer_to(task: Task, asked: MaskedTask, content: bytes) -> pb.AnswerStepRequest:

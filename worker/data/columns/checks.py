@@ -42,7 +42,6 @@ from raflora.worker.readers.layouts import CONTEXT_NAMES, layout_of
 from raflora.worker.readers.rows import DataError, Row, by_file, is_null
 
 TEXTS = "sequence-classification"
-IMAGES = "image-classification"
 CAUSAL_LM = "causal-lm"
 ENTITIES = "token-classification"
 FEATURES = "feature-classification"

@@ -6,7 +6,7 @@ This module is pure and uses no tokenizer, torch or file. Every error names the 
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol, TypeAlias
+from typing import Any, TypeAlias
 
 from raflora.common.reports.preprocessing import fill_template, with_system_message
 from raflora.worker.config import DataConfig
@@ -78,16 +78,6 @@ class PlainText:
 
 
 Record: TypeAlias = Instruction | Conversation | PlainText
-
-
-class ChatTemplate(Protocol):
-    """A tokenizer's chat template."""
-
-    def __call__(self, messages: Sequence[Message], *, add_generation_prompt: bool) -> str:
-        """Render the turns as one text, optionally with the prompt for the assistant's next turn.
-
-        Raises DataError if the template rejects the turns.
-        """
 
 
 def check_language_settings(config: DataConfig) -> None:

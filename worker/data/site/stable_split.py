@@ -6,7 +6,7 @@ A small site without a privacy budget adds to its test split once, before it fir
 """
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from hashlib import blake2b
@@ -15,8 +15,8 @@ from typing import TypeAlias
 import structlog
 
 from raflora.worker.config import DataConfig
-from raflora.worker.data.site.lone_facts import MAX_RECORDS, spare_places
-from raflora.worker.data.site.record_keys import KeyedRow
+from raflora.worker.data.facts import facts_in
+from raflora.worker.data.site.record_keys import KeyedRow, dialogue_of
 from raflora.worker.data.site.used_records import UsedRecords
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.site_state.split_rule import SplitRule, Use
@@ -27,6 +27,7 @@ _TRAINED = (Use.TRAINED, Use.PERSONALIZED)
 _FEW_PLACES = 100  # persons or inputs; among fewer, the hash often holds out far less than its share
 _MOST_ANSWERS = 16  # per question; a prompt with more answers is a shared instruction
 _SHARED_SHARE = 0.2  # of the records; if so many have a shared instruction, prompts cannot decide the split
+MAX_SPARING_RECORDS = 1000  # a larger site seldom gets the passes that a fact of a single record needs
 
 log = structlog.get_logger()
 
@@ -63,9 +64,30 @@ def sparing_facts(
     return rule if list(spare) == held else replace(rule, spares_facts=True, also_held=spare)
 
 
+def spare_places(
+    records: Sequence[KeyedRow], places: Sequence[float], held: Sequence[float], config: DataConfig
+) -> tuple[float, ...]:
+    """Return as many places as `held` has, or fewer, such that each fact keeps a training record.
+
+    A place is a record's hash, and the lowest ones come first, as in the usual split.
+    """
+    stated_at: dict[float, list[set[float]]] = defaultdict(list)
+    for fact in facts_in([dialogue_of(record, config) for record in records]):
+        sources = {places[each.record] for each in fact}
+        for place in sources:
+            stated_at[place].append(sources)
+    spare: list[float] = []
+    for place in sorted(set(places))[:-1]:
+        if len(spare) < len(held) and all(len(sources) > 1 for sources in stated_at[place]):
+            spare.append(place)
+            for sources in stated_at[place]:
+                sources.remove(place)
+    return tuple(spare)
+
+
 def _may_spare(records: Sequence[KeyedRow], config: DataConfig) -> bool:
     """A site that has chosen its `data.holdout` gets that share."""
-    return config.holdout == DataConfig().holdout and len(records) < MAX_RECORDS
+    return config.holdout == DataConfig().holdout and len(records) < MAX_SPARING_RECORDS
 
 
 def hold_out(records: Sequence[KeyedRow], config: DataConfig, rule: SplitRule) -> Sides:

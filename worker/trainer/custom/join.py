@@ -19,11 +19,10 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.partial_training import CHECKPOINT_SECONDS
 from raflora.common.tasks import CUSTOM
 from raflora.worker.config import WorkerConfig
-from raflora.worker.trainer.custom.adapting import adapt, device_of, digest_of_base, name_of_base
+from raflora.worker.trainer.custom.adapting import adapt, device_of, digest_of_base, name_of_base, warn_if_modified
 from raflora.worker.trainer.custom.connection import AgentChannel, PendingRequest, error_of
 from raflora.worker.trainer.custom.distributed import open_channel
 from raflora.worker.trainer.custom.metrics import EvaluationResult, Metrics, outcomes_in, validate_metrics
-from raflora.worker.trainer.custom.weight_check import warn_if_modified
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer.hub_code import disable_model_hub_kernels
 from raflora.worker.trainer.measuring.unchanged_update import warn_if_unchanged

@@ -21,8 +21,7 @@ from raflora.worker.trainer.handlers.link import AgentLink
 from raflora.worker.trainer.handlers.session import Session
 from raflora.worker.trainer.measuring.fact_check import site_questions
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
-from raflora.worker.trainer.model.base_model import device_of
-from raflora.worker.trainer.model.digest_cache import DIGEST_FILE
+from raflora.worker.trainer.model.base_model import DIGEST_FILE, device_of
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.model.preprocessing import preprocessing_digests, with_chat_default
 from raflora.worker.trainer.out_of_memory import MicroBatch, load_within_memory

@@ -56,8 +56,7 @@ from raflora.worker.trainer.tasks.record_scores import (
     token_scores,
 )
 from raflora.worker.trainer.tasks.seq2seq import accepted_in
-from raflora.worker.trainer.tasks.subsets import subset_of
-from raflora.worker.trainer.tasks.task import Collator, Preparation, longest_input
+from raflora.worker.trainer.tasks.task import Collator, Preparation, longest_input, subset_of
 from raflora.worker.trainer.training import Report, WorkOutcome, evaluate
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, Diverged, Evaluated, EvaluationPlan
 

@@ -14,7 +14,7 @@ from raflora.worker.trainer.measuring.answer_scoring import Questionnaire
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, losses_by_record
 from raflora.worker.trainer.measuring.fact_check import check_facts
 from raflora.worker.trainer.model.adapter import AdaptedModel
-from raflora.worker.trainer.tasks.subsets import subset_of
+from raflora.worker.trainer.tasks.task import subset_of
 from raflora.worker.trainer.training import evaluate
 from raflora.worker.trainer_protocol import FACTS, TEST, TRAINED, UNDIVIDED, UNFINISHED, VALIDATION, Evaluate, Evaluated
 

@@ -27,8 +27,7 @@ from raflora.worker.trainer.measuring.identifier_search import FEW_PERSONS
 from raflora.worker.trainer.measuring.recitation import TEXT_BATCH, target_scores
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
-from raflora.worker.trainer.tasks.subsets import subset_of
-from raflora.worker.trainer.tasks.task import Collator, tokenizer_in
+from raflora.worker.trainer.tasks.task import Collator, subset_of, tokenizer_in
 from raflora.worker.trainer.training import Report
 
 _RARE = -log(1e-9)  # the base model's loss for a passage that it would never guess

@@ -38,13 +38,13 @@ from raflora.worker.trainer.model.base_model import (
     digest_of_weights,
     emulates_bfloat16,
     load_base,
+    remembered_digest,
     resolve_folder,
     set_current_gpu,
     weight_files,
 )
 from raflora.worker.trainer.model.core import live_cores, put_core
 from raflora.worker.trainer.model.core_with_slice import Removable, add_cores, freeze_cores, set_drift, trained_cores
-from raflora.worker.trainer.model.digest_cache import remembered_digest
 from raflora.worker.trainer.model.host_factors import HostFactor
 from raflora.worker.trainer.model.placement import place_offloaded
 from raflora.worker.trainer.model.precision import overflows, with_gpu_dtype

@@ -11,6 +11,7 @@ import sys
 import traceback
 import warnings
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -57,6 +58,8 @@ _STATISTICS = "running_mean"  # identifies batch normalization layers
 # the result of training would depend on how the batch is split.
 _ROUTERS = "output_router_logits"
 _FOUR_BITS = {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4", "bnb_4bit_use_double_quant": True}
+DIGEST_FILE = "base-model-digest.json"  # in a state folder
+SETTLED_SECONDS = 2.0  # file times are coarse, so a younger file could change again without getting a new time
 
 log = structlog.get_logger()
 
@@ -215,6 +218,23 @@ def from_checkpoint(
             raise cause from None
         raise ModelError(f"{config.path}: cannot be loaded for {task}: {cause}") from None
     return base, frozenset({*found["missing_keys"], *(key for key, *_ in found["mismatched_keys"])})
+
+
+def remembered_digest(folder: Path, cache: Path, now: float) -> str:
+    """Return `digest_of_weights(folder)`, from `cache` if no weight file has changed. `now` is the Unix time.
+
+    A worker that shares a GPU would otherwise hash the weights in every turn.
+    """
+    stamps = _stamps_of(folder)
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        known = json.loads(cache.read_bytes())
+        if known["files"] == stamps:
+            return str(known["digest"])
+    digest = digest_of_weights(folder)
+    if all(now - stamp["changed_ns"] / 1e9 > SETTLED_SECONDS for stamp in stamps.values()):
+        with suppress(OSError):  # a missing or torn cache only costs time
+            cache.write_text(json.dumps({"files": stamps, "digest": digest}), encoding="utf-8")
+    return digest
 
 
 def _conversion_error(error: Exception) -> RuntimeError | None:
@@ -457,3 +477,12 @@ def _last_layer_is_trained(base: Any, order: ModelOrder) -> bool:
     if not heads:
         return bool(order.modules_to_save)
     return any(is_under(heads[-1], saved) for saved in order.modules_to_save)
+
+
+def _stamps_of(folder: Path) -> dict[str, dict[str, int]]:
+    # The time of the last change, unlike that of the last modification, cannot be set back by a copying tool.
+    found = {str(path.absolute()): path.stat() for path in weight_files(folder)}
+    return {
+        name: {"size_bytes": stat.st_size, "changed_ns": stat.st_ctime_ns, "inode": stat.st_ino}
+        for name, stat in found.items()
+    }

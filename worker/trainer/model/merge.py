@@ -89,17 +89,6 @@ def merge(order: MergeRequest, into: Path) -> str:
     return str(written.dtype).removeprefix("torch.")
 
 
-def named_answer_ends(model: ModelConfig, chat_template: str = "") -> dict[str, int]:
-    """Return the IDs of a base model's stop tokens by token text, or nothing if its tokenizer cannot be loaded."""
-    try:
-        folder = resolve_folder(model)
-        tokenizer = tokenizer_in(folder)
-    except ModelError:
-        return {}
-    tokenizer.chat_template = chat_template or tokenizer.chat_template
-    return stop_tokens(tokenizer, folder)
-
-
 def stop_tokens(tokenizer: Any, folder: Path) -> dict[str, int]:
     """Return the IDs by text of the tokens at which an evaluation stops: the trained ones, then the checkpoint's."""
     ends = list(answer_ends(tokenizer))

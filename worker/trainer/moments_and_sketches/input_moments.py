@@ -9,7 +9,7 @@ import torch
 
 from raflora.common.lora.adapter import Adapter, Array
 from raflora.common.moments_and_sketches.moments import factor_of, name_of_moments
-from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import single_threaded_blas
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.core_with_slice import CoreBeside

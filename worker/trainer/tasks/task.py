@@ -5,10 +5,11 @@ common/tasks.py names the implementation of each task.
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import torch
 from torch import nn
+from torch.utils.data import Subset
 from transformers import AutoTokenizer, EvalPrediction
 
 from raflora.common.errors import RafloraError
@@ -21,6 +22,7 @@ _UNBOUNDED = 1 << 30
 _POSITIONS = ("position_embeddings", "embed_positions", "wpe")  # transformers' names for learned position embeddings
 
 Collator = Callable[[list[Any]], dict[str, Any]]
+_Example = TypeVar("_Example")
 
 
 class ModelError(RafloraError):
@@ -152,3 +154,8 @@ def tokenizer_in(folder: Path) -> Any:
     if len(tokenizer) <= len(set(tokenizer.all_special_ids)):
         raise ModelError(f"{folder}: the tokenizer has an empty vocabulary; {advice}")
     return tokenizer
+
+
+def subset_of(examples: Sequence[_Example], indices: Sequence[int]) -> Sequence[_Example]:
+    """Return a view of some examples. A list would prepare all of their images at once."""
+    return Subset(examples, indices)  # type: ignore[arg-type, return-value] # any indexable object works

@@ -16,7 +16,7 @@ from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputL
 from raflora.common.lora.ridge_head import with_ridge_head
 from raflora.common.lora.statistics_file import MAX_WIDTH
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import single_threaded_blas
 from raflora.worker.agent.personalization.recipe import Stage, local_only, single_run
 
 EXTRA_EPOCHS = 10

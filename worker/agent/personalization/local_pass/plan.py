@@ -15,7 +15,7 @@ from raflora.common.lora.core_matrix import directions_of, name_of_core, strengt
 from raflora.common.lora.remainder import Remainder
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.reports.knowledge import Knowledge
-from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import single_threaded_blas
 from raflora.common.telemetry.metric_names import WHOLE_ANSWERS
 from raflora.worker.agent.personalization.initialization import strongest_first, with_frozen_directions
 from raflora.worker.agent.personalization.recipe import Stage, single_run

@@ -11,8 +11,9 @@ import shutil
 import sysconfig
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 from datasets import Dataset
@@ -22,7 +23,6 @@ from trl.trainer import utils as trl_utils
 from trl.trainer.sft_config import SFTConfig
 from trl.trainer.sft_trainer import DataCollatorForLanguageModeling, SFTTrainer
 
-from raflora.worker.trainer.tasks.language.length_batches import cheapest_passes, is_padded_text, sorted_batches
 from raflora.worker.trainer.tasks.trainers import OneDevice
 
 MAX_LOGITS_BYTES = 256 << 20  # per micro-batch on a CPU; computing the loss takes a few times as much
@@ -31,6 +31,10 @@ IGNORE_INDEX = -100  # the label of a token that is excluded from the loss, as e
 # The width of a tile of logits. With trl's 32,768, the backward pass of an 8B model copies 537 MB of its output layer
 # to float32, except on CUDA with a recent torch.
 TILE_WORDS = trl_utils._CHUNKED_LOGPROB_CHUNK_SIZE = 4096
+Batch: TypeAlias = Mapping[str, torch.Tensor]  # right-padded, each [examples, tokens]
+# The fixed cost of a forward and backward pass, in tokens. A GPU waits for its kernels to be launched.
+CPU_PASS_TOKENS = 32
+GPU_PASS_TOKENS = 512
 
 
 class LanguageArguments(OneDevice, SFTConfig):
@@ -272,6 +276,37 @@ def head_on_targets(base: Any, labels: torch.Tensor) -> Iterator[torch.Tensor]:
         yield functional.pad(labels[:, 1:][comes_next[:, :-1]], (1, 0), value=IGNORE_INDEX)[None]
     finally:
         hook.remove()
+
+
+def is_padded_text(batch: Batch) -> bool:
+    """Return whether the batch holds nothing but padded texts, unlike one that is packed or has images."""
+    return batch.keys() == {"input_ids", "labels", "attention_mask"}
+
+
+def sorted_batches(batches: Sequence[Batch], padding: Mapping[str, int]) -> list[Batch]:
+    """Return micro-batches of the same sizes with the same examples, the longest first."""
+    width = max(batch["input_ids"].shape[1] for batch in batches)
+    whole = {
+        name: torch.cat([functional.pad(one[name], (0, width - one[name].shape[1]), value=value) for one in batches])
+        for name, value in padding.items()
+    }
+    lengths = whole["attention_mask"].sum(dim=1).cpu()
+    parts = torch.split(lengths.argsort(descending=True, stable=True), [len(one["input_ids"]) for one in batches])
+    return [{name: values[rows, : int(lengths[rows[0]])] for name, values in whole.items()} for rows in parts]
+
+
+def cheapest_passes(batch: Batch) -> list[Batch]:
+    """Divide a sorted micro-batch wherever the padding that this saves costs more than another pass."""
+    lengths = batch["attention_mask"].sum(dim=1).tolist()
+    fixed = CPU_PASS_TOKENS if batch["input_ids"].is_cpu else GPU_PASS_TOKENS
+    best: list[tuple[int, list[int]]] = [(0, [0])]  # for the first n examples, the least cost and its boundaries
+    for stop in range(1, len(lengths) + 1):
+        cost, start = min((best[n][0] + fixed + (stop - n) * lengths[n], n) for n in range(stop))
+        best.append((cost, [*best[start][1], stop]))
+    return [
+        {name: values[start:stop, : lengths[start]].contiguous() for name, values in batch.items()}
+        for start, stop in pairwise(best[-1][1])
+    ]
 
 
 def _forward_restorer(base: Any) -> Callable[[], None]:
