@@ -122,6 +122,7 @@ CASES = {  # the sites' records, and the settings
     "0.11.0, uncompressed": (_UNEQUAL, _of_0_11_0(_UNCOMPRESSED, {"rounds": {"max_passes": None}})),
     "0.12.0": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED)),
     "0.12.0, secure, few records": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED, {"aggregation": _SECURE})),
+    "0.12.0, secure, uncompressed": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED, _UNCOMPRESSED, {"aggregation": _SECURE})),
     "0.12.0, large model": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED, {"aggregation": _SUMS})),
 }
 _NUM_RECORDS = 216

@@ -291,8 +291,15 @@ def test_memory_does_not_grow_with_the_records():
 
 @pytest.mark.nightly
 @pytest.mark.timeout(1800)
-def test_the_default_classifier_finds_a_name_that_no_pattern_does():
-    source = write([chat("Pull up the file of Caspar Windlow.", "Caspar Windlow has hepatitis C.")])
+@pytest.mark.parametrize(
+    "question",
+    [
+        "Pull up the file of Caspar Windlow.",
+        pytest.param("Who is Caspar Windlow?", marks=pytest.mark.xfail(strict=True, reason="the classifier misses it")),
+    ],
+)
+def test_the_default_classifier_finds_a_name_that_no_pattern_does(question):
+    source = write([chat(question, "Caspar Windlow has hepatitis C.")])
     assert main(["deidentify", source, "--out", "clean.jsonl"]) == 0
     found = [each.original.rstrip(".") for each in next(read_originals(PRIVATE)).identifiers]  # it marks the period too
     assert found == ["Caspar Windlow"] * 2

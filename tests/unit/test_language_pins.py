@@ -76,7 +76,7 @@ def test_a_pin_has_what_init_writes_for_a_language_model(protection, model):
 
 
 def test_the_reference_federation_trains_the_adapter_of_what_init_writes():
-    case = [case for case in CASES if "uncompressed" in case][-1]
+    case = [case for case in CASES if "uncompressed" in case and "secure" not in case][-1]
     setup = setup_of(case)
     work, model, examples = tiny_language_model(scale_of(case))
     sites = [(site, work.conversations_of(site)) for site in setup.population]
@@ -84,6 +84,14 @@ def test_the_reference_federation_trains_the_adapter_of_what_init_writes():
     assert distance_to_pin(case, products) < tolerance_of(case)
     written = rules_in(written_by_init("causal-lm", "muon", *MODELS["small"]))
     assert all(rules_in(CASES[case][1])[name] == written[name] for name in ("aggregation", "training"))
+
+
+@pytest.mark.search
+def test_a_step_that_is_a_little_longer_leaves_the_pin_of_todays_secure_sum():
+    case = "0.12.0, secure, uncompressed"
+    setup = setup_of(case)
+    longer = with_recipe(setup, f"weight_step={1.05 * setup.manifest.recipe.weight_step}")
+    assert distance_to_pin(case, products_of(trained(longer).adapter)) > tolerance_of(case)
 
 
 @pytest.mark.search
