@@ -340,13 +340,16 @@ def arrow_without_threads() -> None:
     os.environ.setdefault("JE_ARROW_MALLOC_CONF", "background_thread:false")
 
 
-def share_cores() -> None:
-    """Make torch's idle CPU threads sleep instead of spinning. Call this before importing torch.
+def configure_cpu_kernels() -> None:
+    """Make torch's idle CPU threads sleep instead of spinning, and bound its kernels. Call this before importing torch.
 
     With spinning, two trainers with two threads each on two CPU cores took 19 s for a round that otherwise takes 2 s.
     A single trainer with a small model is up to a fifth slower. An existing value in the environment is kept.
     """
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+    # torch keeps a compiled bfloat16 kernel for each of 1,024 batch shapes, although few shapes ever recur.
+    for cache in ("ONEDNN_PRIMITIVE_CACHE_CAPACITY", "LRU_CACHE_CAPACITY"):
+        os.environ.setdefault(cache, "16")
 
 
 def disable_native_jit() -> None:

@@ -19,7 +19,7 @@ from raflora.cli.support.formatting import counted, plain, plain_lines
 from raflora.cli.support.output import Format
 from raflora.cli.support.site_model import adapter_in
 from raflora.common.errors import ConfigError, RafloraError
-from raflora.common.settings import share_cores
+from raflora.common.settings import configure_cpu_kernels
 from raflora.common.tasks import IMAGE_TEXT, task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.trainer.quiet import silence_libraries
@@ -77,7 +77,7 @@ def chat(
         raise ConfigError(f"--chat-template-kwargs: {folder} was not trained with a chat template")
     has_history = _has_history(export, is_wanted=history)
     set_up_logs("text", "warning")
-    share_cores()  # a worker may be training on this machine
+    configure_cpu_kernels()  # a worker may be training on this machine
     inference = inference_of(export, base, batch_size=1, max_new_tokens=max_new_tokens)
     silence_libraries()
     for note in (*export.notes, *inference.notes):

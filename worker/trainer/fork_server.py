@@ -11,7 +11,7 @@ import socket
 import sys
 from collections.abc import Callable
 
-from raflora.common.settings import disable_native_jit, read_at_import, share_cores
+from raflora.common.settings import configure_cpu_kernels, disable_native_jit, read_at_import
 from raflora.common.system.fork_server import serve
 from raflora.worker.config import CUSTOM
 from raflora.worker.trainer.hub_code import refuse_hub_code
@@ -21,7 +21,7 @@ def main(preload: Callable[[], None] = lambda: None) -> None:
     """Import the trainer's dependencies and call `preload`, then run each requested module in a forked child."""
     listener = socket.socket(fileno=int(sys.argv[1]))
     environment = read_at_import()
-    share_cores()
+    configure_cpu_kernels()
     disable_native_jit()
     refuse_hub_code()
     # This imports torch, which reads the environment variables set above.

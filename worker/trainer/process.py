@@ -25,7 +25,7 @@ from pydantic import ValidationError
 
 from raflora.common.errors import ConfigError, InvalidRequest, RafloraError
 from raflora.common.reports.sums import LEAKAGE
-from raflora.common.settings import disable_native_jit, share_cores
+from raflora.common.settings import configure_cpu_kernels, disable_native_jit
 from raflora.common.system.cores import usable_cores
 from raflora.common.system.memory import paused_collection
 from raflora.common.system.memory_limit import host_memory_bytes
@@ -83,7 +83,7 @@ def main() -> int:
     """Serve requests until the input closes. Return exit status 1 after an unexpected error."""
     # Ctrl-C in a terminal reaches the whole process group; the agent decides when its trainer exits.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    share_cores()
+    configure_cpu_kernels()
     disable_native_jit()
     refuse_hub_code()
     if SOCKET_OPTION in sys.argv[:-1]:

@@ -8,14 +8,14 @@ import signal
 import sys
 from pathlib import Path
 
-from raflora.common.settings import disable_native_jit, share_cores
+from raflora.common.settings import configure_cpu_kernels, disable_native_jit
 from raflora.worker.trainer.hub_code import disable_script_hub_kernels
 
 
 def run() -> None:
     """Run the script as `python train.py ARGUMENT...` would."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole process group; the agent stops the script
-    share_cores()
+    configure_cpu_kernels()
     disable_native_jit()
     disable_script_hub_kernels()
     script = sys.argv[1]
