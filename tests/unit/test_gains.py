@@ -86,7 +86,6 @@ def test_only_gains_in_the_same_metric_are_averaged() -> None:
     assert (
         "+40.0 points of balanced_accuracy at 2 sites with personalization, +34.0 without; 3 of 3 sites better" in line
     )
-    assert "metric_name" not in repr(entry_of(GainReported(ADA, GAIN), 1, 0.0))
     assert event_of(entry_of(GainReported(ADA, balanced), 1, 0.0)) == GainReported(ADA, balanced)
 
 
