@@ -179,6 +179,10 @@ class _Status(status_pb2_grpc.StatusServiceServicer):
         page = rest[: request.page_size]
         return status_pb2.ListRoundsResponse(rounds=page, more=len(rest) > len(page))
 
+    def GetDataReport(self, request, context):
+        """Report no site's data."""
+        return status_pb2.GetDataReportResponse()
+
     def ListClients(self, request, context):
         self._canned.asked.append(request)
         rest = [c for c in self._canned.clients if c.client_id > request.after_client_id]
