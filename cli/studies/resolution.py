@@ -11,7 +11,7 @@ from pydantic import ValidationError
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import environment_keys, load_settings
-from raflora.common.system.cores import usable_cores
+from raflora.common.system.resource_limits import usable_cores
 from raflora.common.tasks import task_spec
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.schedule import first_plans

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from threadpoolctl import ThreadpoolController
 
-from raflora.common.system.cores import usable_cores
+from raflora.common.system.resource_limits import usable_cores
 
 MAX_THREADS = 8  # each holds one layer's matrices, and all share the GIL between NumPy's calls
 _MIN_VALUES = 1 << 15  # per item; smaller ones spend their time in Python

@@ -8,11 +8,10 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from raflora.common.secure_aggregation.roster import MaskedStep
-from raflora.coordinator.federation.gains import GainReported
+from raflora.coordinator.federation.gains import GainReported, RetentionReported
 from raflora.coordinator.federation.head import Retraining
 from raflora.coordinator.federation.leaving import ClientLost
 from raflora.coordinator.federation.pooling import EvaluationClosed
-from raflora.coordinator.federation.retention import RetentionReported
 from raflora.coordinator.federation.rounds import Cohort, Contribution, Evaluation, Kind, ReplicaRecord, Update
 from raflora.coordinator.federation.rules import Rules
 from raflora.coordinator.federation.schedule import Change

@@ -8,7 +8,7 @@ from raflora.common.reports.sums import LEAKAGE
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation import events
 from raflora.coordinator.federation.claims import weakest
-from raflora.coordinator.federation.gains import GainReported
+from raflora.coordinator.federation.gains import GainReported, RetentionReported
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.leaving import (
     ClientLost,
@@ -19,7 +19,6 @@ from raflora.coordinator.federation.leaving import (
 )
 from raflora.coordinator.federation.pooling import EvaluationClosed, without_old_reports
 from raflora.coordinator.federation.ranks import SET_BY_OPERATOR
-from raflora.coordinator.federation.retention import RetentionReported
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, RoundRecord, SecureSum
 from raflora.coordinator.federation.rules import Rules
 from raflora.coordinator.federation.schedule import Change

@@ -1,4 +1,4 @@
-"""The gains over local-only training that sites report, and their summary across sites."""
+"""What sites report of the result: their gains over local-only training, and what it keeps of the base model."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from math import isfinite
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.reports.retention import Retention
 from raflora.common.telemetry.metric_names import GAIN_METRICS
 
 KEPT = ("alone", "together", "home")
@@ -104,3 +105,20 @@ def gains_of(gains: Iterable[Gain]) -> Gains | None:
         personalized_sites=sum(gain.is_personalized for gain in averaged),
         global_mean=sum(gain.together - gain.alone for gain in averaged) / count,
     )
+
+
+@dataclass(frozen=True)
+class RetentionReported:
+    """The journal event for a site's check of this round's adapter."""
+
+    round: int
+    retention: Retention
+
+    def replaces(self, earlier: "RetentionReported | None") -> bool:
+        """Return whether this check is shown. Rounding differs between the sites, and the worst result counts."""
+        return earlier is None or earlier.round != self.round or self._severity > earlier._severity
+
+    @property
+    def _severity(self) -> tuple[bool, int, int]:
+        found = self.retention
+        return found.has_clear_loss, sum(found.base) - sum(found.kept), sum(found.base)

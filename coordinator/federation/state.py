@@ -19,9 +19,8 @@ from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.reports.retention import Retention
 from raflora.common.reports.sums import ANSWER_SCORES, LEAKAGE
 from raflora.coordinator.federation.claims import PrivacyClaim, weakest
-from raflora.coordinator.federation.gains import Gain
+from raflora.coordinator.federation.gains import Gain, RetentionReported
 from raflora.coordinator.federation.head import Head, Retraining
-from raflora.coordinator.federation.retention import RetentionReported
 from raflora.coordinator.federation.rounds import (
     Assignment,
     Audit,

@@ -26,7 +26,7 @@ from raflora.coordinator.federation.events import (
     UpdateAccepted,
 )
 from raflora.coordinator.federation.evolve import evolve
-from raflora.coordinator.federation.gains import GainReported, check_gain
+from raflora.coordinator.federation.gains import GainReported, RetentionReported, check_gain
 from raflora.coordinator.federation.head import DECLINED, Head
 from raflora.coordinator.federation.leaving import ClientLost
 from raflora.coordinator.federation.requests import (
@@ -64,7 +64,6 @@ from raflora.coordinator.federation.requests import (
     Tick,
     Withdraw,
 )
-from raflora.coordinator.federation.retention import RetentionReported
 from raflora.coordinator.federation.rounds import (
     Assignment,
     Contribution,

@@ -16,10 +16,7 @@ from typing import Any
 import structlog
 
 from raflora.common.changes.replica import first_replica
-from raflora.common.errors import (
-    CorruptStore,
-    UnknownBlob,
-)
+from raflora.common.errors import CorruptStore, UnknownBlob
 from raflora.common.lora.adapter import Adapter, slice_adapter
 from raflora.common.lora.codec import Layout, WireDtype, encoded_pieces, read_module, read_tensor
 from raflora.common.lora.core_matrix import as_lora

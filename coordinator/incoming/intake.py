@@ -17,8 +17,8 @@ from weakref import WeakValueDictionary
 import structlog
 
 from raflora.common.errors import CorruptTransfer, InspectionFailed, InvalidRequest, TooBusy, UnknownBlob
-from raflora.common.system.cores import usable_cores
 from raflora.common.system.failpoints import reach
+from raflora.common.system.resource_limits import usable_cores
 from raflora.common.telemetry.metric_names import SHARES
 from raflora.common.transport.prefetch import OneBehind
 from raflora.common.transport.transfer import check_digest

@@ -25,7 +25,7 @@ from raflora.cli.studies.screen import SimulationScreen
 from raflora.cli.studies.simulate import _check_results_folder
 from raflora.cli.studies.tables import findings_screen, outcome_json, outcome_screen
 from raflora.common.errors import ConfigError
-from raflora.common.system.cores import usable_cores
+from raflora.common.system.resource_limits import usable_cores
 from raflora.simulation.engine.run import RunProgress
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import Results, write_parquet, write_results

@@ -4,7 +4,7 @@ from math import inf
 
 import pytest
 
-from raflora.common.system.cores import cpu_quota
+from raflora.common.system.resource_limits import cpu_quota
 
 
 @pytest.mark.parametrize(

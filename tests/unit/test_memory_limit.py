@@ -6,8 +6,8 @@ import sys
 import numpy as np
 import pytest
 
-from raflora.common.system import memory_limit
-from raflora.common.system.memory_limit import container_free_bytes, host_memory_bytes, machine_memory_bytes
+from raflora.common.system import resource_limits
+from raflora.common.system.resource_limits import container_free_bytes, host_memory_bytes, machine_memory_bytes
 from raflora.worker.trainer.out_of_memory import MicroBatch, OutOfMemory
 
 MIB = 1 << 20
@@ -30,7 +30,7 @@ def container(tmp_path, monkeypatch):
         for name, text in contents.items():
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).write_text(str(text))
-        monkeypatch.setattr(memory_limit, "ROOT", tmp_path)
+        monkeypatch.setattr(resource_limits, "ROOT", tmp_path)
 
     return enter
 

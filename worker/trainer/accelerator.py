@@ -12,7 +12,7 @@ from typing import Any
 import structlog
 import torch
 
-from raflora.common.system.memory_limit import container_free_bytes
+from raflora.common.system.resource_limits import container_free_bytes
 from raflora.worker.device.hardware import (
     DRIVER_RESERVE_BYTES,
     OLDER_GPU_ADVICE,

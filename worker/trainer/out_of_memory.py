@@ -13,7 +13,7 @@ from typing import TypeVar
 import structlog
 
 from raflora.common.errors import RafloraError
-from raflora.common.system.memory_limit import container_free_bytes, within_container_limit
+from raflora.common.system.resource_limits import container_free_bytes, within_container_limit
 
 Result = TypeVar("Result")
 _GIB = 1 << 30

@@ -26,9 +26,8 @@ from pydantic import ValidationError
 from raflora.common.errors import ConfigError, InvalidRequest, RafloraError
 from raflora.common.reports.sums import LEAKAGE
 from raflora.common.settings import configure_cpu_kernels, disable_native_jit
-from raflora.common.system.cores import usable_cores
 from raflora.common.system.memory import paused_collection
-from raflora.common.system.memory_limit import host_memory_bytes
+from raflora.common.system.resource_limits import host_memory_bytes, usable_cores
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.adapter_files.peft_format import with_chat_template
 from raflora.worker.config import WorkerConfig, client_id_of

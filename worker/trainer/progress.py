@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from raflora.common.errors import RafloraError
-from raflora.common.system.memory_limit import host_memory_bytes
+from raflora.common.system.resource_limits import host_memory_bytes
 from raflora.worker.trainer_protocol import Answer, ProgressMade
 
 if TYPE_CHECKING:

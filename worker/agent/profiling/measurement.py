@@ -16,7 +16,7 @@ from raflora.common.errors import ConfigError
 from raflora.common.modes import TrainedParts
 from raflora.common.settings import Section
 from raflora.common.system.durable import write_durably
-from raflora.common.system.memory_limit import machine_memory_bytes
+from raflora.common.system.resource_limits import machine_memory_bytes
 from raflora.common.validation import format_errors
 from raflora.worker.agent.messages import HandshakeResult, MemoryMeasurement
 from raflora.worker.config import ModelConfig, WorkerConfig

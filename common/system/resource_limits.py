@@ -1,4 +1,4 @@
-"""The main memory that this process may use, which in a container can be far below the machine's."""
+"""The main memory and the CPU cores that this process may use, which in a container can be far below the machine's."""
 
 import os
 import re
@@ -6,9 +6,9 @@ import resource
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from pathlib import Path
-
-from raflora.common.system.control_groups import control_groups
+from functools import cache
+from math import ceil, inf
+from pathlib import Path, PurePosixPath
 
 ROOT = Path("/")  # of the control groups' files
 _MAX_RESERVE_BYTES = 256 << 20  # for the libraries' code and the container's other processes
@@ -70,6 +70,34 @@ def within_container_limit(mapped_bytes: int = 0) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
 
 
+def usable_cores() -> int:
+    """Return the cores of the process's affinity, or its CPU quota rounded up if that is smaller."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    return ceil(min(cores or 1, cpu_quota(Path("/"))))
+
+
+@cache
+def cpu_quota(root: Path) -> float:
+    """Return the smallest quota, in cores, of the process's control groups and their parents. Infinite if none."""
+    quotas = [inf]
+    with suppress(OSError, ValueError):
+        quotas.extend(map(_quota_in, control_groups(root, "cpu")))
+    return min(quotas)
+
+
+def control_groups(root: Path, controller: str) -> Iterator[Path]:
+    """Yield the process's groups for a controller, such as "cpu", and their parents. Raises OSError or ValueError.
+
+    Linux keeps a container's limits in their folders.
+    """
+    for line in (root / "proc/self/cgroup").read_text().splitlines():
+        _, controllers, name = line.split(":", 2)
+        if not controllers or controller in controllers.split(","):  # cgroup v2 names no controller
+            mount = root / "sys/fs/cgroup" / (controller if controllers else "")
+            group = PurePosixPath(name.lstrip("/"))
+            yield from (mount / each for each in (group, *group.parents))
+
+
 def _limits() -> list[_Limit]:
     found = []
     with suppress(OSError, ValueError):
@@ -95,3 +123,12 @@ def _allocated_bytes() -> int:
         if found := re.search(rb"^VmData:\s+(\d+) kB", Path("/proc/self/status").read_bytes(), re.MULTILINE):
             return int(found[1]) << 10
     return 0
+
+
+def _quota_in(group: Path) -> float:
+    for files in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+        with suppress(OSError, ValueError):  # "max" and -1 stand for no quota
+            quota, period = (int(word) for file in files for word in (group / file).read_text().split())
+            if quota > 0 and period > 0:
+                return quota / period
+    return inf
