@@ -233,7 +233,7 @@ class CoordinatorContext:
                 except (TooBusy, Unavailable) as error:
                     if self.engine.has_ended:
                         raise
-                    self.obstacle = f"{what}: {error}; the coordinator tries again at least once a minute"
+                    self.obstacle = f"{what}: {error}"
                     log.error("waiting for storage", what=what, why=str(error), pause_seconds=pause)
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, MAX_STORAGE_RETRY_SECONDS)
@@ -288,13 +288,20 @@ class CoordinatorContext:
         takes_uploads = state.open is not None and state.open.kind is not Kind.EVALUATE
         return takes_uploads and state.takeable_by(client_id) is not None
 
-    def warnings(self) -> list[str]:
-        """Return a warning for each storage problem. docs/how-to/troubleshooting.md explains what to do."""
-        refusal = (
-            self.disk.refusal and f"uploads are refused: {self.disk.refusal}; free disk space, or change that limit"
-        )
-        last_error = "" if self.blobs.last_error in self.obstacle else self.blobs.last_error
-        return [warning for warning in (self.obstacle, refusal, last_error) if warning]
+    def warnings(self) -> dict[str, str]:
+        """Return a warning for each storage problem, with its advice. An object store's errors include their own."""
+        found = {}
+        store_error = self.blobs.last_error
+        is_store_obstacle = bool(store_error) and store_error in self.obstacle
+        if self.obstacle:
+            advice = "Free disk space. The coordinator retries automatically at least once a minute."
+            found[self.obstacle] = "" if is_store_obstacle else advice
+        if self.disk.refusal:
+            advice = "Free disk space, or restart the coordinator with a larger limits.disk_bytes."
+            found[f"uploads are refused: {self.disk.refusal}"] = advice
+        if store_error and not is_store_obstacle:
+            found[store_error] = ""
+        return found
 
     def _expanded_bytes(self) -> int:
         if self.config.limits.max_partition_norm is None:

@@ -171,7 +171,7 @@ async def _warnings(channel: grpc.aio.Channel, target: Target) -> list[Check]:
         status = await _status(channel, target)
     except RafloraError:
         return []  # a worker certificate, for example, has no access to the status
-    return [warning("status", plain(text)) for text in status.warnings]
+    return [warning("status", plain(text), plain(status.advice.get(text, ""))) for text in status.warnings]
 
 
 async def _status(channel: grpc.aio.Channel, target: Target) -> status_pb2.FederationStatus:

@@ -46,7 +46,7 @@ def status_screen(
     summary = summary_table(status, is_brief=is_brief and not is_over, shows_more=shows_more)
     parts: list[RenderableType] = [federation_header(status), Text(), summary]
     parts += [Text()] if status.warnings or notice else []
-    parts += [Text(f"! {plain(warning)}", style="yellow") for warning in status.warnings]
+    parts += [Text(warning_line(status, warning), style="yellow") for warning in status.warnings]
     if notice:
         parts.append(Text(notice, style="bold yellow"))
     if status.assignments:
@@ -112,6 +112,12 @@ def federation_header(status: status_pb2.FederationStatus) -> Text:
     header.append("\n")
     header.append(state_line(status))
     return header
+
+
+def warning_line(status: status_pb2.FederationStatus, warning: str) -> str:
+    """Return one of the status's warnings, followed by its advice."""
+    advice = status.advice.get(warning)
+    return plain(f"! {warning}. {advice}" if advice else f"! {warning}")
 
 
 def state_line(status: status_pb2.FederationStatus) -> Text:

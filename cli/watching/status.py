@@ -13,10 +13,10 @@ from rich.live import Live
 from rich.text import Text
 
 from raflora.cli.support.connection import Connection
-from raflora.cli.support.formatting import human_seconds, plain
+from raflora.cli.support.formatting import human_seconds
 from raflora.cli.support.output import Format, print_json, print_screen, stdout_console
 from raflora.cli.watching.evaluation_screen import best_line, evaluation_lines
-from raflora.cli.watching.screens import round_line, state_line, status_screen, summary_table
+from raflora.cli.watching.screens import round_line, state_line, status_screen, summary_table, warning_line
 from raflora.cli.watching.summary import with_identity
 from raflora.cli.watching.training_screen import change_line, verdict_line
 from raflora.common.errors import Unavailable
@@ -131,7 +131,7 @@ class LineView:
             self._print(state_line(status))
             for warning in status.warnings:
                 if warning not in self._last.warnings:
-                    self._print(f"! {plain(warning)}")
+                    self._print(warning_line(status, warning))
         for change in status.changes:
             if change not in self._last.changes:
                 self._print(change_line(change))

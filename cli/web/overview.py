@@ -66,7 +66,7 @@ def build_overview(status: pb.FederationStatus) -> dict[str, Any]:
         "seconds_left": _seconds_left(status),
         "states": dict(sorted(Counter(conditions).items(), key=lambda both: _ORDER[both[0]])),
         "sites": _most_urgent(status.assignments, conditions),
-        "warnings": list(status.warnings),
+        "warnings": [{"text": warning, "advice": status.advice.get(warning, "")} for warning in status.warnings],
         "forecast": shown_forecast(status),
         "best": {"round": status.best.round} if status.HasField("best") else None,
         "gains": asdict(gain_chart(status)) if status.HasField("gains") else None,

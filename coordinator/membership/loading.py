@@ -93,14 +93,11 @@ class PendingJoins:
         """Return the workers that are loading."""
         return [name for name in self._since if self._is_loading(name)]
 
-    def warnings(self, now: float) -> list[str]:
-        """Return warnings for the most recent failed joins. A warning clears when its worker joins."""
-        reasons = [
-            f"a worker could not join: {why}; `raflora doctor` at that site finds most causes"
-            for at, why in self._failed.values()
-            if now - at < _FAILURE_SECONDS
-        ]
-        return reasons[-_MAX_WARNINGS:]
+    def warnings(self, now: float) -> dict[str, str]:
+        """Return warnings for the most recent failed joins, with their advice. One clears when its worker joins."""
+        reasons = [why for at, why in self._failed.values() if now - at < _FAILURE_SECONDS]
+        advice = "Check the log at that site. `raflora doctor` there also detects most causes."
+        return {f"a worker could not join: {why}": advice for why in reasons[-_MAX_WARNINGS:]}
 
     def _is_loading(self, name: str) -> bool:
         """Return whether the worker has started loading since its last failure, if any."""

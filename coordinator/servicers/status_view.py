@@ -74,6 +74,7 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
     state = service.engine.state
     opened = state.open
     here = [c for c in state.active_clients if not engine.is_unheard(c.client_id)]
+    warnings = _warnings(service)
     status = pb.FederationStatus(
         federation=config.name,
         software_version=software_version(),
@@ -99,7 +100,8 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         outdated_clients=[c.client_id for c in here if is_older(c.profile.software_version, than=software_version())],
         clients_known=sum(not client.is_shut_out for client in state.clients.values()),
         forecast=forecast_of(service),
-        warnings=_warnings(service),
+        warnings=list(warnings),
+        advice={warning: advice for warning, advice in warnings.items() if advice},
         security=service.security.sentence,
         max_change=config.aggregation.max_change or 0.0,
         privacy=_privacy_sentence(state, config.aggregation, service.security.organisation_of),
@@ -154,12 +156,12 @@ def _add_rounds(status: pb.FederationStatus, service: CoordinatorService, manife
         status.restored_round.CopyFrom(_round(state, manifest, restored) if restored.number else _evaluated(restored))
 
 
-def _warnings(service: CoordinatorService) -> list[str]:
+def _warnings(service: CoordinatorService) -> dict[str, str]:
+    """Return every warning, with its advice or an empty string."""
     engine = service.engine
     config = service.config
     state = service.engine.state
-    return [
-        *warnings_of(state, config.aggregation.options),
+    self_explanatory = [
         *filter(None, [size_warning(service.context.manifest, state)]),
         *ignored_settings(config),
         *initialization_warnings(config, is_founded=service.context.manifest is not None),
@@ -167,10 +169,14 @@ def _warnings(service: CoordinatorService) -> list[str]:
         *service.sessions.alarms(engine.now),
         *service.counters.readings.warnings({client.client_id for client in state.active_clients}),
         *differing_settings(state),
-        *service.context.warnings(),
-        *service.counters.loading.warnings(engine.now),
         *(service.leadership.warnings() if service.leadership else ()),
     ]
+    return {
+        **warnings_of(state, config.aggregation.options),
+        **dict.fromkeys(self_explanatory, ""),
+        **service.context.warnings(),
+        **service.counters.loading.warnings(engine.now),
+    }
 
 
 def _privacy_sentence(state: State, aggregation: AggregationConfig, organisation_of: Callable[[str], str] = str) -> str:

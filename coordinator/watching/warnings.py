@@ -1,6 +1,6 @@
 """Warnings for the operator, derived from the state by pure functions that neither log nor decide anything.
 
-A warning's sentence holds its own advice. Screens show it as it is, and no code reads its wording.
+A warning gets its advice where it arises, in its sentence or beside it. No code reads its wording.
 """
 
 import json
@@ -35,7 +35,11 @@ GROWTH = 2.0  # norm growth over SPAN rounds; healthy runs show 1.3 to 1.6, and 
 # In these methods, the clients that train a rank index determine it fully, however few they are.
 _OWNERS_DECIDE = frozenset({"rb-lora", "replication"})
 _WEIGHT_FLOOR = "method raflora and an aggregation.weight_floor (such as 0.3)"
-_HAS_PAUSED = "the federation paused itself: run `raflora resume` when the sites are available again"
+_RESUME = "When the sites are available again, run `raflora resume`."
+_UNTRAINED_RANKS = (
+    "Bring back a site of that rank, or run `raflora evict` for sites that will not return. Until then, the adapter "
+    "keeps what it has learned in those ranks."
+)
 _HAS_DIVERGED = "the federation paused itself because training diverged: lower the learning rate with `raflora set`"
 NO_BETTER = "the model is no better than the baseline"
 
@@ -45,30 +49,34 @@ class HealthWarning:
     """A problem in the finished rounds that will not resolve on its own."""
 
     about: str  # a key that is stable across rounds, also used as the log event name
-    sentence: str  # the observation and the suggested action
+    sentence: str
+    advice: str = ""  # what to do, unless the sentence says so
 
 
-def warnings_of(state: State, options: MethodOptions) -> list[str]:
-    """Return all current warnings."""
-    warnings = []
+def warnings_of(state: State, options: MethodOptions) -> dict[str, str]:
+    """Return all current warnings, the most urgent first, each with its advice or an empty string."""
+    warnings = {}
     rules = state.rules
     if rules is not None and state.clients and state.phase is Phase.WAITING_FOR_CLIENTS and not state.is_paused:
         inactive = [c for c in state.clients.values() if not c.is_active and not c.profile.evaluates_only]
         if inactive and len(state.training_clients) < rules.min_clients:
             names = [c.client_id for c in inactive if not c.is_shut_out]
             back = f" ({', '.join(names[:3])} unavailable): start their workers again," if names else ":"
-            warnings.append(
+            too_few = (
                 f"too few clients are left{back} let another one join, or restart the coordinator with a smaller "
                 "rounds.min_clients"
             )
+            warnings[too_few] = ""
     if state.is_paused and state.pause_reason:
         # The status line already gives the reason.
-        warnings.append(_HAS_DIVERGED if has_paused_for_divergence(state) else _HAS_PAUSED)
+        warnings |= (
+            {_HAS_DIVERGED: ""} if has_paused_for_divergence(state) else {"the federation paused itself": _RESUME}
+        )
     signs = (*participation_warnings(state), *training_warnings(state.kept_history, options))
     signs += (*coverage_warnings(state), *evaluation_warnings(state))
     is_private = rules is not None and rules.protection is Protection.PRIVATE
-    urgent = [sign.sentence for sign in signs if is_private and sign.about == NO_BETTER]
-    return [*urgent, *warnings, *_unmeasured(state), *(sign.sentence for sign in signs if sign.sentence not in urgent)]
+    urgent = {sign.sentence: sign.advice for sign in signs if is_private and sign.about == NO_BETTER}
+    return urgent | warnings | dict.fromkeys(_unmeasured(state), "") | {sign.sentence: sign.advice for sign in signs}
 
 
 def baseline_warning(state: State, record: RoundRecord) -> str:
@@ -150,11 +158,8 @@ def coverage_warnings(state: State) -> tuple[HealthWarning, ...]:
             about = f"{_ranks(low, high)} were trained by nobody"
             more = ", ..." if len(names) > _SHOWN else ""
             owners = f"{', '.join(names[:_SHOWN])}{more}"
-            message = (
-                f"{_ranks(low, high)} were not trained by any client for {rounds} rounds: {owners}; bring back a site "
-                "of that rank, or run `raflora evict` for sites that will not return"
-            )
-            signs.append(HealthWarning(about, message))
+            message = f"{_ranks(low, high)} were not trained by any client for {rounds} rounds: {owners}"
+            signs.append(HealthWarning(about, message, _UNTRAINED_RANKS))
     return tuple(signs)
 
 

@@ -8,6 +8,8 @@ import pytest
 from coordinators import NumpyClient, clients_of, config_of, observing, serving
 from worker_site import TRAINER, InstantClock, Site, scripted_site
 
+from raflora.cli.diagnosis.checks import warning as warning_check
+from raflora.cli.diagnosis.network import Target, check_connection
 from raflora.common.errors import RafloraError
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc, status_pb2
@@ -18,7 +20,6 @@ from raflora.worker.config import CoordinatorAddress
 from raflora.worker.policy_config import SitePolicy
 
 LOG = "see the worker's log for details"
-DOCTOR = "`raflora doctor` at that site finds most causes"
 
 
 @pytest.fixture
@@ -57,8 +58,11 @@ async def test_the_status_names_a_worker_that_failed_to_join_until_it_joins(site
         with pytest.raises(TaskFailed):
             await work(site.config().model_copy(update={"coordinator": where}), TRAINER, InstantClock().clock)
         status = await observer.see()
-        assert status.warnings == [f"a worker could not join: client 'ada': data_error: {LOG}; {DOCTOR}"]
+        assert status.warnings == [f"a worker could not join: client 'ada': data_error: {LOG}"]
         assert status.explanation.endswith("; not taking part: ada")
+        checks = [check async for check in check_connection(Target(address, None, timeout_seconds=20))]
+        advice = "Check the log at that site. `raflora doctor` there also detects most causes."
+        assert warning_check("status", status.warnings[0], advice) in checks
         async with clients_of(address, {"ada": 2}):
             assert not (await observer.see()).warnings
 

@@ -285,8 +285,7 @@ async def test_why_a_site_cannot_join_is_shown_to_observers_but_not_to_other_sit
         await dan.rpc.handshake(is_joining=False)  # a handshake without joining, as in `raflora doctor`
         told = await observer.see()
         assert told.explanation.endswith("; not taking part: dan")
-        why = "a worker could not join: client 'dan': updates leave in masked sums alone; "
-        why += "`raflora doctor` at that site finds most causes"
+        why = "a worker could not join: client 'dan': updates leave in masked sums alone"
         assert why in told.warnings
         assert "dan" not in (await ada.rpc.poll_task(0.0)).status_sentence
         await dan.join()

@@ -217,6 +217,6 @@ def test_a_lost_evaluator_is_not_blamed_for_a_round_that_cannot_open() -> None:
     state = after(eve, *map(joins, EVERYBODY), start=started(num_rounds=9, min_clients=4))
     assert state.phase == "waiting_for_clients" or state.open is not None
     gone = replace(state, open=None, phase=type(state.phase)("waiting_for_clients"))
-    assert warnings_of(after(lost("eve"), start=gone), PAPER) == []
+    assert warnings_of(after(lost("eve"), start=gone), PAPER) == {}
     (warning,) = warnings_of(after(lost(ADA), start=gone), PAPER)
     assert "(ada unavailable)" in warning

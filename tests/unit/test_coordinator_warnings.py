@@ -204,8 +204,7 @@ def test_an_untrained_partition_triggers_a_warning() -> None:
     rounds = [record(1, [CEM, CEM]), *(record(number, [ADA, BOB, BOB]) for number in (2, 3))]
     assert rank_warnings(federation(*rounds)) == []
     rounds.append(record(4, [ADA, BOB, BOB]))
-    told = "ranks 5-8 were not trained by any client for 3 rounds: cem ({}); "
-    told += "bring back a site of that rank, or run `raflora evict` for sites that will not return"
+    told = "ranks 5-8 were not trained by any client for 3 rounds: cem ({})"
     assert rank_warnings(federation(*rounds)) == [], "cem may be new or not sampled"
     failing = after(claims(CEM), fails(CEM, "out_of_memory: rank 8"), start=federation(*rounds))
     assert rank_warnings(failing) == [told.format("failed: out_of_memory")]
@@ -223,8 +222,9 @@ def test_a_rank_that_no_site_has_triggers_no_warning(act: Request) -> None:
 def test_a_federation_that_paused_itself_triggers_a_warning() -> None:
     state = after(tick(100.0), tick(200.0), start=started(max_attempts=1))
     (warning,) = warnings_of(state, PAPER)
-    assert warning == "the federation paused itself: run `raflora resume` when the sites are available again"
-    assert warnings_of(started(), PAPER) == []
+    assert warning == "the federation paused itself", "the status line already gives the reason"
+    assert "`raflora resume`" in warnings_of(state, PAPER)[warning]
+    assert warnings_of(started(), PAPER) == {}
 
 
 def test_a_federation_without_rounds_has_no_warnings() -> None:

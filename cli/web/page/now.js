@@ -59,7 +59,7 @@ function warnings(found) {
     "section",
     { class: "card warnings", id: "warnings" },
     el("h2", {}, "Needs attention"),
-    el("ul", {}, found.map((text) => el("li", {}, said(capital(text))))),
+    el("ul", {}, found.map(({ text, advice }) => el("li", {}, said(capital(text)), advice && el("p", { class: "advice" }, said(advice))))),
   );
 }
 
