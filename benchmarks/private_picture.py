@@ -6,23 +6,16 @@ The lines are the estimates of `raflora plan --epsilon` for 10 rounds of 10 step
 the matching federations in docs/results/private.csv and private-settings.csv.
 """
 
+import csv
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 from matplotlib.ticker import PercentFormatter
 
-from raflora.cli.planning.dp_forecast import (
-    BATCH,
-    RANK,
-    STEPS,
-    BudgetCost,
-    costs_in,
-    expected_gain,
-    noise_multipliers,
-    rows_in,
-)
+from raflora.cli.planning.dp_forecast import expected_gain, noise_multipliers
 from raflora.simulation.report.plotting import INK, PAPER, new_figure, styles_for
 from raflora.worker.policy_config import PrivacyPolicy
 
@@ -30,6 +23,20 @@ RESULTS = Path(__file__).resolve().parents[1] / "docs" / "results"
 SITES = (2, 5, 20)
 EPSILONS = {8.0: "solid", 3.0: "dashed"}
 RECORDS = np.geomspace(100, 30_000, 60).astype(int).tolist()
+BATCH = 256
+STEPS = 100
+RANK = 32
+UNTRAINED = 62.2  # accuracy on BANKING77, from the header comment of private.csv
+TRAINING_TEXTS = 5850  # likewise, the size of BANKING77
+
+
+@dataclass(frozen=True)
+class BudgetCost:
+    """The measured result of one federation with a privacy budget."""
+
+    kind: tuple[int, float, int, int, int]  # sites, epsilon, batch size, total steps, rank
+    records: int  # per site
+    kept: float  # fraction of the accuracy gain that the same training achieves without differential privacy
 
 
 def main(path: str) -> None:
@@ -70,6 +77,24 @@ def measured() -> Iterator[BudgetCost]:
         untrained, without_budget, accuracy = (float(row[key]) for key in ("untrained", "no_privacy", "accuracy"))
         kind = (sites, float(row["epsilon"]), batch, 10 * steps, rank)
         yield BudgetCost(kind, int(row["records"]), (accuracy - untrained) / (without_budget - untrained))
+
+
+def costs_in(table: Path, method: str) -> Iterator[BudgetCost]:
+    """Yield the table's results for one method."""
+    rows = [row for row in rows_in(table) if row["method"] == method]
+    without = {row["sites"]: float(row["accuracy"]) for row in rows if not row["epsilon"]}
+    for row in rows:
+        if row["epsilon"] and row["sites"] in without:
+            sites = int(row["sites"])
+            gain = without[row["sites"]] - UNTRAINED
+            kind = (sites, float(row["epsilon"]), BATCH, STEPS, RANK)
+            yield BudgetCost(kind, TRAINING_TEXTS // sites, (float(row["accuracy"]) - UNTRAINED) / gain)
+
+
+def rows_in(table: Path) -> list[Mapping[str, str]]:
+    """Read the rows of a CSV file, skipping its comment lines."""
+    lines = table.read_text(encoding="utf-8").splitlines()
+    return list(csv.DictReader(line for line in lines if not line.startswith("#")))
 
 
 if __name__ == "__main__":

@@ -90,18 +90,21 @@ CALLED_ONLY_IN: Mapping[tuple[str, ...], tuple[str, ...]] = {
 IMPORTERS: Mapping[str, tuple[str, ...]] = {
     "common/moments_and_sketches/": (
         "*/moments_and_sketches*",
-        "cli/planning/cost.py",
         "common/secure_aggregation/training_roster.py",
         "coordinator/aggregation/round.py",
         "coordinator/aggregation/secure_aggregation.py",
         "coordinator/aggregation/site_updates.py",
         "coordinator/manifest.py",
         "coordinator/secure_aggregation/roster.py",
+        "simulation/engine/federation.py",
         "worker/agent/context.py",
         "worker/agent/secure_aggregation/participant.py",
         "worker/agent/secure_aggregation/vector.py",
     ),
-    "coordinator/moments_and_sketches/data_bases.py": ("coordinator/global_adapter/publishing.py",),
+    "coordinator/moments_and_sketches/data_bases.py": (
+        "coordinator/global_adapter/publishing.py",
+        "simulation/engine/moments_and_sketches.py",
+    ),
     "coordinator/moments_and_sketches/moment_warnings.py": (
         "coordinator/global_adapter/merging.py",
         "coordinator/servicers/admin.py",
@@ -110,9 +113,12 @@ IMPORTERS: Mapping[str, tuple[str, ...]] = {
     "coordinator/moments_and_sketches/sketch_uploads.py": ("coordinator/incoming/updates.py",),
     "worker/agent/tasks/moments_and_sketches/": (_RUNNER,),
     "worker/trainer/handlers/moments_and_sketches.py": ("worker/trainer/process.py",),
-    "worker/trainer/moments_and_sketches/": ("worker/trainer/handlers/moments_and_sketches.py",),
+    "worker/trainer/moments_and_sketches/": (
+        "simulation/clients/torch_work.py",
+        "worker/trainer/handlers/moments_and_sketches.py",
+    ),
 }
-_RUN_EVERY_PART = ("simulation/", "worker/trainer/self_test/")
+_RUN_EVERY_PART = ("worker/trainer/self_test/",)
 
 PURE = "coordinator/federation/*"
 # The state machine shares the wire's typed errors, the formatting of sizes, the rules of secure aggregation, and the

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from coordinators import SPEC
 from rounds import ADA, BOB, CEM, At, after, claims, evaluates, fails, publishes, uploads
+from timed_sites import Speed, timing_of
 
 from raflora.common.recipe.cursor import Cursor, round_blocks
 from raflora.common.telemetry.metric_names import LOSS
@@ -17,7 +18,6 @@ from raflora.coordinator.federation.transitions.deadlines import time_limit_of
 from raflora.coordinator.federation.workload import continued_round
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.settings_rules import rules_of
-from raflora.simulation.engine.traffic import Speed, timing_of
 
 SITES = {ADA: (20_000, 1.0), BOB: (5_000, 30.0), CEM: (2_000, 30.0)}  # records, and records per second
 

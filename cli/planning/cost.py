@@ -15,6 +15,7 @@ from raflora.cli.planning.footprint import (
     footprint_of,
     trained_spec,
 )
+from raflora.cli.planning.moments_and_sketches import sketch_sizes, update_bytes_with_moments
 from raflora.cli.planning.round_time import Cores, coding_seconds, merge_seconds
 from raflora.common.changes.replica import ReplicaLayout, patch_bytes
 from raflora.common.changes.upload import ChangeLayout
@@ -24,16 +25,13 @@ from raflora.common.lora.core_matrix import core_spec, slice_spec
 from raflora.common.lora.head_statistics import output_layer_for
 from raflora.common.lora.statistics_file import MAX_WIDTH, StatisticsLayout
 from raflora.common.modes import Protection, TrainedParts
-from raflora.common.moments_and_sketches.basis_sketch import sketch_host_bytes, sketch_layout
-from raflora.common.moments_and_sketches.moments import with_moments
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size, head_size
 from raflora.common.recipe import partial_training
 from raflora.common.recipe.epoch_parts import parts_of
 from raflora.common.recipe.round_plan import MAX_EPOCH_PARTS
 from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
 from raflora.common.secure_aggregation.roster import MIN_BATCHES, smaller_batch_advice
-from raflora.common.secure_aggregation.training_roster import core_refinement, steps_in
-from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes
+from raflora.common.secure_aggregation.vectors import vector_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.aggregation.forecast import CollapseForecast, energy_factor, forecast_collapse, half_life_of
@@ -41,7 +39,7 @@ from raflora.coordinator.aggregation.svd.iterated import is_large
 from raflora.coordinator.config import CoordinatorConfig, TrainingConfig
 from raflora.coordinator.federation.rules import part_of
 from raflora.coordinator.federation.state import Profile
-from raflora.coordinator.manifest import Manifest, epoch_parts_of, num_rounds_of, remainder_bytes, transfers_changes
+from raflora.coordinator.manifest import epoch_parts_of, num_rounds_of, remainder_bytes, transfers_changes
 from raflora.coordinator.secure_aggregation.relay import too_few_organizations_warning
 from raflora.coordinator.settings_rules import rules_of
 from raflora.worker.policy_config import SitePolicy
@@ -253,11 +251,11 @@ def _update_bytes(inputs: PlanInputs, rank: int, *, is_first: bool = False) -> i
     if inputs.config.aggregation.protection is Protection.PRIVATE:
         return WIDE_WORD_BYTES * gradient_size(inputs.spec, rank)
     if inputs.config.adapter.merges_by_moments and not inputs.setting.is_private:
-        spec = with_moments(spec, inputs.config.adapter.global_rank)
+        return update_bytes_with_moments(inputs, spec, rank)
     if inputs.config.aggregation.masked:
         is_narrow = transfers_changes(inputs.config) and inputs.cohort <= MAX_NARROW_MEMBERS and not is_first
         spec = spec if inputs.config.adapter.core else inputs.trained_spec
-        return vector_bytes(spec, rank, is_narrow=is_narrow) + _wide_bytes(inputs)
+        return vector_bytes(spec, rank, is_narrow=is_narrow)
     layout = Layout(spec, rank, WireDtype(inputs.config.adapter.wire_dtype))
     return (ChangeLayout(layout) if transfers_changes(inputs.config) else layout).size_bytes
 
@@ -265,26 +263,6 @@ def _update_bytes(inputs: PlanInputs, rank: int, *, is_first: bool = False) -> i
 def _replica_and_patch_bytes(inputs: PlanInputs) -> tuple[int, int]:
     whole = Layout(inputs.spec, inputs.config.adapter.global_rank, inputs.config.adapter.wire_dtype)
     return (ReplicaLayout(whole).size_bytes, patch_bytes(whole)) if transfers_changes(inputs.config) else (0, 0)
-
-
-def _wide_bytes(inputs: PlanInputs) -> int:
-    """Return what 32-bit cores add to a masked update. A site of unknown size counts as large."""
-    config = inputs.config
-    if not (config.aggregation.wide_cores and config.adapter.merges_by_moments) or inputs.setting.is_private:
-        return 0
-    plan = Manifest.of(config, inputs.spec, "").plan(1, "")
-    largest = max(site.profile.num_examples if site.knows_examples else 1 << 30 for site in inputs.sites)
-    is_wide = core_refinement(plan, steps_in(plan, largest)) > 1
-    return wide_core_bytes(inputs.spec, config.adapter.global_rank) * is_wide
-
-
-def _sketch_bytes(inputs: PlanInputs, rank: int) -> int:
-    """Return what a site uploads for bases from the data. A site with DP-SGD sends nothing."""
-    adapter = inputs.config.adapter
-    if not adapter.has_data_bases or inputs.setting.is_private:
-        return 0
-    layout = sketch_layout(inputs.spec, rank, adapter.global_rank, adapter.wire_dtype)
-    return vector_bytes(layout.spec, layout.rank) if inputs.config.aggregation.masked else layout.size_bytes
 
 
 def _statistics_bytes(inputs: PlanInputs) -> int:
@@ -334,6 +312,7 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
     update_spec = trained_spec(inputs.spec, rank, inputs.setting)
     update_bytes = _update_bytes(inputs, rank)
     replica, patch = _replica_and_patch_bytes(inputs)
+    sketch_bytes, sketch_host_bytes = sketch_sizes(inputs, rank)
     links = inputs.links
     all_down, all_up = cohort_bytes
     step = footprint_at(inputs, rank, inputs.setting)
@@ -351,8 +330,8 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
         patch_bytes=patch,
         update_bytes=update_bytes,
         statistics_bytes=_statistics_bytes(inputs),
-        sketch_bytes=(sketch_bytes := _sketch_bytes(inputs, rank)),
-        sketch_host_bytes=sketch_bytes and sketch_host_bytes(spec.per_rank, rank, inputs.config.adapter.global_rank),
+        sketch_bytes=sketch_bytes,
+        sketch_host_bytes=sketch_host_bytes,
         drift_disk_bytes=_drift_disk_bytes(inputs, rank),
         footprint=step,
         least_bytes=one_by_one.total_bytes,

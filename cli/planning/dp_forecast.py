@@ -5,11 +5,9 @@ signal-to-noise ratio therefore improves with more steps, larger batches and mor
 accuracy is fitted to measurements.
 """
 
-import csv
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -33,21 +31,6 @@ FEWEST_RECORDS = 1000  # sites with fewer records lose the most to noise
 _MOST_STEPS = 10**9  # per round; larger values are unrealistic
 _RECOMPUTE_FACTOR = 2.0  # the exact noise is recomputed whenever the number of records grows by this factor
 _MIN_GAIN_PER_DOUBLING = 0.02  # the additional share of the gain that justifies doubling the training time
-TABLE = "results/private.csv"  # relative to the manual's folder
-BATCH = 256
-STEPS = 100
-RANK = 32
-UNTRAINED = 62.2  # accuracy on BANKING77, from the table's header comment
-TRAINING_TEXTS = 5850  # likewise, the size of BANKING77
-_CORE = "core"
-# Shares outside this range carry no further information, and are clamped.
-_LEAST = 0.02
-_MOST = 0.98
-_CORE_ONLY_NOTE = "The privacy estimate is based on measurements with LoRA factors, not with core matrices."
-_EXTRA_CORE = (
-    "adapter.core: a site with a privacy budget trains only its rank slice, so the privacy estimate, which is based on "
-    "measurements with LoRA factors, describes that slice."
-)
 
 
 @dataclass(frozen=True)
@@ -58,8 +41,9 @@ class UtilityCurve:
     steepness: float
 
 
-# Fitted to docs/results/private.csv and private-settings.csv. tests/unit/test_plan_private.py verifies the fit.
+# Fitted to docs/results/private.csv and private-settings.csv. tests/unit/test_plan_private.py verifies the fits.
 LORA = UtilityCurve(3900.0, 1.2)
+CORE = UtilityCurve(2380.541, LORA.steepness)  # of core matrices, whose few results cannot fix a slope
 
 
 @dataclass(frozen=True)
@@ -83,22 +67,11 @@ class PrivateForecast:
     small: tuple[str, ...] = ()  # names of sites with fewer than FEWEST_RECORDS
 
 
-@dataclass(frozen=True)
-class BudgetCost:
-    """The measured result of one federation with a privacy budget."""
-
-    kind: tuple[int, float, int, int, int]  # sites, epsilon, batch size, total steps, rank
-    records: int  # per site
-    kept: float  # fraction of the accuracy gain that the same training achieves without differential privacy
-
-
-def forecast_private(
-    inputs: PlanInputs, budget: PrivacyPolicy, cohort: int, clarity: UtilityCurve = LORA
-) -> PrivateForecast | None:
+def forecast_private(inputs: PlanInputs, budget: PrivacyPolicy, cohort: int) -> PrivateForecast | None:
     """Forecast the accuracy for each batch size. Returns None if no site's number of records is known."""
     if not any(site.knows_examples for site in inputs.sites):
         return None
-    batches = tuple(_batch(inputs, budget, cohort, size, clarity) for size in _sizes(inputs))
+    batches = tuple(_batch(inputs, budget, cohort, size) for size in _sizes(inputs))
     best = batches[0]
     for batch in batches[1:]:
         if batch.gain_kept > best.gain_kept + _MIN_GAIN_PER_DOUBLING * math.log2(batch.size / best.size):
@@ -165,32 +138,6 @@ def approximate_noise(budget: PrivacyPolicy, records: int, batch: int, steps: in
     """
     mu = gaussian_mu(budget.epsilon, _delta_of(budget, records)) / math.sqrt(steps)
     return 1 / mu if records <= batch else 1 / math.sqrt(math.log1p((mu * records / batch) ** 2))
-
-
-def costs_in(table: Path, method: str) -> Iterator[BudgetCost]:
-    """Yield the table's results for one method."""
-    rows = [row for row in rows_in(table) if row["method"] == method]
-    without = {row["sites"]: float(row["accuracy"]) for row in rows if not row["epsilon"]}
-    for row in rows:
-        if row["epsilon"] and row["sites"] in without:
-            sites = int(row["sites"])
-            gain = without[row["sites"]] - UNTRAINED
-            kind = (sites, float(row["epsilon"]), BATCH, STEPS, RANK)
-            yield BudgetCost(kind, TRAINING_TEXTS // sites, (float(row["accuracy"]) - UNTRAINED) / gain)
-
-
-def rows_in(table: Path) -> list[Mapping[str, str]]:
-    """Read the rows of a CSV file, skipping its comment lines."""
-    lines = table.read_text(encoding="utf-8").splitlines()
-    return list(csv.DictReader(line for line in lines if not line.startswith("#")))
-
-
-def utility_curve_for(table: Path, *, trains_core: bool, has_extra_core: bool) -> tuple[UtilityCurve, tuple[str, ...]]:
-    """Return the utility curve for the trained parameters, and notes on how well it applies."""
-    if trains_core:
-        measured = _fitted(tuple(costs_in(table, _CORE))) if table.is_file() else None
-        return (LORA, (_CORE_ONLY_NOTE,)) if measured is None else (measured, ())
-    return LORA, ((_EXTRA_CORE,) if has_extra_core else ())
 
 
 def private_screen(forecast: PrivateForecast) -> RenderableType:
@@ -262,7 +209,7 @@ def _sizes(inputs: PlanInputs) -> Iterator[int]:
         yield size
 
 
-def _batch(inputs: PlanInputs, budget: PrivacyPolicy, cohort: int, size: int, clarity: UtilityCurve) -> Batch:
+def _batch(inputs: PlanInputs, budget: PrivacyPolicy, cohort: int, size: int) -> Batch:
     planned = inputs.config.training.model_copy(update={"epoch_parts": 1})  # DP-SGD draws from all records
     epochs = 0.0 if planned.local_steps else planned.local_epochs * size / planned.batch_size
     training = planned.model_copy(update={"batch_size": size, "local_epochs": epochs or planned.local_epochs})
@@ -279,7 +226,9 @@ def _batch(inputs: PlanInputs, budget: PrivacyPolicy, cohort: int, size: int, cl
         size,
         epochs,
         (min(noise.values()), max(noise.values())),
-        expected_gain(weights, size, steps, noise, cohort / len(weights), clarity=clarity),
+        expected_gain(
+            weights, size, steps, noise, cohort / len(weights), clarity=CORE if inputs.setting.trains_core else LORA
+        ),
         max(seconds) if all(seconds) else 0.0,
     )
 
@@ -288,20 +237,6 @@ def _steps(training: TrainingConfig, records: int) -> int:
     """Return the number of steps per round at a site with this many records."""
     steps = training.local_steps or math.ceil(records / training.batch_size) * training.local_epochs
     return math.ceil(min(steps, _MOST_STEPS))
-
-
-def _fitted(costs: tuple[BudgetCost, ...]) -> UtilityCurve | None:
-    """Fit the curve's midpoint, or return None without data. The few results cannot fix a slope, so LoRA's is used."""
-    if not costs:
-        return None
-    halves = []
-    for cost in costs:
-        sites, epsilon, batch, steps, _ = cost.kind
-        noise = noise_multipliers(PrivacyPolicy(epsilon=epsilon), batch, {cost.records: steps})
-        snr = signal_to_noise([cost.records] * sites, batch, {cost.records: steps}, noise)
-        kept = min(max(cost.kept, _LEAST), _MOST)
-        halves.append(math.log(snr) - math.log(kept / (1 - kept)) / LORA.steepness)
-    return UtilityCurve(math.exp(math.fsum(halves) / len(halves)), LORA.steepness)
 
 
 def _percent(share: float) -> str:

@@ -1,16 +1,48 @@
-"""What a site is told about the size of its basis sketch, when it joins and when it probes."""
+"""The sizes of input moments and of a basis sketch: in a plan, and as a site is told when it joins or probes."""
 
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
-from raflora.common.moments_and_sketches.basis_sketch import sketch_host_bytes, sketch_rank
+from raflora.common.lora.adapter import AdapterSpec
+from raflora.common.lora.codec import Layout, WireDtype
+from raflora.common.moments_and_sketches.basis_sketch import sketch_host_bytes, sketch_layout, sketch_rank
+from raflora.common.moments_and_sketches.moments import with_moments
 from raflora.common.reports.quantities import BASIS_SKETCH
+from raflora.common.secure_aggregation.training_roster import core_refinement, steps_in
+from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes
 from raflora.common.text.formatting import human_bytes
+from raflora.coordinator.manifest import Manifest
 from raflora.worker.agent.guard.report_offer import offer_by_settings
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.config import WorkerConfig
 
+if TYPE_CHECKING:
+    from raflora.cli.planning.cost import PlanInputs
+
 _VALUE_BYTES = 2  # the least that a value takes on the wire; a handshake does not tell the dtype
 _GIB = 1 << 30
+
+
+def update_bytes_with_moments(inputs: "PlanInputs", trained: AdapterSpec, rank: int) -> int:
+    """Return the size of an update of these shapes with its input moments. A site of unknown size counts as large."""
+    config = inputs.config
+    spec = with_moments(trained, config.adapter.global_rank)
+    if not config.aggregation.masked:
+        return Layout(spec, rank, WireDtype(config.adapter.wire_dtype)).size_bytes
+    plan = Manifest.of(config, inputs.spec, "").plan(1, "")
+    largest = max(site.profile.num_examples if site.knows_examples else 1 << 30 for site in inputs.sites)
+    has_wide_cores = config.aggregation.wide_cores and core_refinement(plan, steps_in(plan, largest)) > 1
+    return vector_bytes(spec, rank) + wide_core_bytes(inputs.spec, config.adapter.global_rank) * has_wide_cores
+
+
+def sketch_sizes(inputs: "PlanInputs", rank: int) -> tuple[int, int]:
+    """Return what a site uploads for bases from the data, and the host memory for it. With DP-SGD, it sends nothing."""
+    adapter = inputs.config.adapter
+    if not adapter.has_data_bases or inputs.setting.is_private:
+        return 0, 0
+    layout = sketch_layout(inputs.spec, rank, adapter.global_rank, adapter.wire_dtype)
+    upload = vector_bytes(layout.spec, layout.rank) if inputs.config.aggregation.masked else layout.size_bytes
+    return upload, sketch_host_bytes(inputs.trained_spec.per_rank, rank, adapter.global_rank)
 
 
 def sketch_advice(config: WorkerConfig, handshake: HandshakeResult, per_rank: int, rank: int) -> Iterator[str]:

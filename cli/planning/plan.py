@@ -13,18 +13,10 @@ from cyclopts import Parameter
 from cyclopts.types import PositiveFloat, PositiveInt
 from cyclopts.validators import Number
 
-from raflora.cli.manual import pages_folder
 from raflora.cli.planning.census import Census, ResolvedSites, sites_of
 from raflora.cli.planning.checkpoint_shapes import estimate_shapes, exact_shapes, image_tokens_note
 from raflora.cli.planning.cost import Links, PlanInputs, plan_federation
-from raflora.cli.planning.dp_forecast import (
-    TABLE,
-    forecast_private,
-    private_json,
-    private_screen,
-    private_sentence,
-    utility_curve_for,
-)
+from raflora.cli.planning.dp_forecast import forecast_private, private_json, private_screen, private_sentence
 from raflora.cli.planning.footprint import DTYPE_BYTES, BaseFacts, StepSetting
 from raflora.cli.planning.gpu_choice import Gpu, choose_for_gpu
 from raflora.cli.planning.round_time import Cores
@@ -65,6 +57,10 @@ _NEEDS_RECORDS = "The privacy estimate needs the number of records: pass --examp
 _DESIGN_NOTE = (
     "The privacy estimate is for DP-SGD below a given head. With a new head, DP-SGD often ends at chance: create the "
     "federation with `raflora init --epsilon`."
+)
+_EXTRA_CORE_NOTE = (
+    "adapter.core: a site with a privacy budget trains only its rank slice, so the privacy estimate, which is based on "
+    "measurements with LoRA factors, describes that slice."
 )
 _NO_EVALUATION_NOTE = (
     "Sites with a privacy budget do not evaluate unless their policy.privacy.metrics allows it: set "
@@ -335,13 +331,9 @@ def _print_plan(inputs: PlanInputs, census: ResolvedSites, extras: _Extras, form
         sums = forecast_sums(inputs, budget)
         notes += (_PERSONS_NOTE,) if sums and sums.own_noise and inputs.records_per_person == 1 else ()
     elif budget is not None:
-        setting = inputs.setting
-        table = pages_folder() / TABLE
-        curve, caveats = utility_curve_for(
-            table, trains_core=setting.trains_core, has_extra_core=setting.extra_core_rank > 0
-        )
-        private = forecast_private(inputs, budget, answer.cohort, curve)
-        notes += () if private is None else (*caveats, _DESIGN_NOTE)
+        private = forecast_private(inputs, budget, answer.cohort)
+        notes += (_EXTRA_CORE_NOTE,) if private and inputs.setting.extra_core_rank else ()
+        notes += (_DESIGN_NOTE,) if private else ()
         notes += (_RECORDS_NOTE,) if inputs.records_per_person > 1 else ()
     lacking = _NEEDS_RECORDS if budget is not None and private is None and sums is None else ""
     notes += (lacking,) if lacking else ()

@@ -45,7 +45,6 @@ class LocalTask:
     drift: Drift = field(default_factory=dict)  # for the core matrices, if the client trained in the round before
     checkpoint_steps: tuple[int, ...] = ()  # the steps after which a copy of the adapter is kept
     sends_moments: bool = False  # the update also holds the input moments of its core matrices
-    stops_after: int = 0  # the steps of a client that runs out of time; 0: it takes all
     blocks: RoundBlocks | None = None  # of a client that continues where it stopped
     momentum: bytes = b""  # that of the client's update in the round before
     uses_flashcards: bool = False  # as in a federation that counts facts

@@ -18,7 +18,6 @@ from transformers import EvalPrediction
 from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
-from raflora.common.recipe.partial_training import TimeLimit
 from raflora.common.reports.knowledge import Knowledge
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.tasks import CAUSAL_LM, task_spec
@@ -59,7 +58,6 @@ from raflora.worker.trainer.tasks.language.asked_facts import asked_facts
 from raflora.worker.trainer.tasks.language.causal import pieces_of
 from raflora.worker.trainer.tasks.record_scores import linearized
 from raflora.worker.trainer.tasks.task import Collator
-from raflora.worker.trainer.time_limit import StopInTime
 from raflora.worker.trainer.training import Pruning, TrainerCache, TrainingOptions, WorkOutcome, evaluate, train
 
 
@@ -327,7 +325,6 @@ def _options_of(
         pruning=_pruning_of(task),
         replay=replay,
         momentum=kept,
-        stop=StopInTime(TimeLimit(0.0, min_steps=task.stops_after)) if task.stops_after else None,
         cache=cache,
     )
 

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
-from math import inf
 from typing import Any
 
 from raflora.common.errors import NotFinite, OutOfBounds, RafloraError
@@ -21,7 +20,7 @@ from raflora.simulation.clients.distribution import AdapterDistributor, Received
 from raflora.simulation.clients.local_work import BaseChange, LocalWork, SketchWork, StatisticsWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.drift import Drifts, Momenta
-from raflora.simulation.engine.traffic import BaseDownloads, RoundTiming, Speed, download_bytes
+from raflora.simulation.engine.traffic import BaseDownloads, download_bytes
 from raflora.simulation.engine.transfers import RoundTransfers, TransferFiles
 from raflora.simulation.experiment import PrivacySection
 from raflora.worker.trainer_protocol import Diverged
@@ -41,7 +40,6 @@ class Setup:
     dropout: float = 0.0  # the probability that an invited client never responds
     privacy: PrivacySection | None = None  # applies to every client
     has_builtin_training: bool = True  # False: a custom training script trains the clients
-    speeds: Mapping[str, Speed] = field(default_factory=dict)  # by client; empty: training takes no time
 
     @property
     def is_private(self) -> bool:
@@ -81,11 +79,6 @@ class Checkpoint:
     positions: Mapping[str, float] = field(default_factory=dict)  # with `rounds.passes`, in each client's records
     momenta: Momenta = field(default_factory=dict)  # of the clients that trained in the last round
     transfers: TransferFiles | None = None  # with `adapter.transfer = "changes"`
-
-    @property
-    def freezes_head(self) -> bool:
-        """Whether the head was computed in closed form."""
-        return self.state.freezes_head
 
     @property
     def is_over(self) -> bool:
@@ -135,7 +128,6 @@ class Driver:
         self._events: list[tuple[float, Event]] = []
         self._download_bytes = 0  # since the last published round
         self._upload_bytes = 0
-        self._timings: dict[str, RoundTiming] = {}  # of the clients that are at work, if they have speeds
 
     @cached_property
     def _transfers(self) -> RoundTransfers | None:
@@ -154,7 +146,7 @@ class Driver:
         """Apply one request. Raises the corresponding error if the request is rejected."""
         now = self.checkpoint.now
         before = self.checkpoint
-        transition = step(before.state, request, now, progress_at=lambda name: now if name in self._timings else -inf)
+        transition = step(before.state, request, now)
         downloads = before.downloads
         for event in transition.events:
             downloads = downloads.after(event, before.state.round)
@@ -164,29 +156,17 @@ class Driver:
 
     def _claim(self, opened: OpenRound, assignment: Assignment, digest: str) -> int:
         client_id = assignment.client_id
-        self._download_bytes += self._download_size(opened, client_id, assignment.rank)
         if opened.kind is Kind.TRAIN and self._transfers:
-            self._transfers.note_download(client_id)
+            self._download_bytes += self._transfers.download(client_id)
+        else:
+            self._download_bytes += download_bytes(self.setup.manifest, assignment.rank)
         self._download_bytes += self.checkpoint.downloads.missed_bytes(client_id, self.checkpoint.base)
         self.ask(Claim(client_id, opened.kind, opened.number, opened.attempt, digest))
         return self.checkpoint.state.last_lease_token
 
-    def _download_size(self, opened: OpenRound, client_id: str, rank: int) -> int:
-        if opened.kind is Kind.TRAIN and self._transfers:
-            return self._transfers.download_bytes(client_id)
-        return download_bytes(self.setup.manifest, rank)
-
     def _is_open(self, opened: OpenRound) -> bool:
         now_open = self.checkpoint.state.open
         return now_open is not None and (now_open.number, now_open.attempt) == (opened.number, opened.attempt)
-
-    def _advance_to(self, moment: float, opened: OpenRound) -> None:
-        """Advance time to a moment, through the deadlines before it, unless one of them ends the round."""
-        while self._is_open(opened) and (deadline := next_deadline(self.checkpoint.state)) is not None:
-            self.checkpoint = replace(self.checkpoint, now=max(self.checkpoint.now, min(deadline, moment)))
-            if moment < deadline:
-                return
-            self.ask(Tick())
 
     def _wait_for_the_end(self, opened: OpenRound) -> None:
         """Advance time to the round's deadlines until the round is closed or aborted."""

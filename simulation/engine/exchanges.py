@@ -1,4 +1,4 @@
-"""The simulated rounds in which nobody trains: evaluations and exchanges before round 1. No client drops out."""
+"""The simulated rounds in which nobody trains: evaluations and head statistics. No client drops out."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -6,8 +6,7 @@ from functools import partial, reduce
 
 import numpy as np
 
-from raflora.common.lora.adapter import Adapter
-from raflora.common.lora.codec import decode, digest_of, encode
+from raflora.common.lora.codec import digest_of, encode
 from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS, OutputLayer
 from raflora.common.lora.statistics_file import (
     StatisticsLayout,
@@ -20,16 +19,13 @@ from raflora.common.lora.statistics_file import (
 )
 from raflora.common.secure_aggregation.wide_sum import from_wide_words, to_wide_words
 from raflora.common.telemetry.metric_names import LOSS
-from raflora.coordinator.federation.requests import AbortRound, Claim, PublishHead, SubmitEvaluation
+from raflora.coordinator.federation.requests import AbortRound, Claim, SubmitEvaluation
 from raflora.coordinator.federation.rounds import Evaluation, OpenRound
 from raflora.coordinator.federation.step import SumStatistics, pending
 from raflora.coordinator.global_adapter.head_exchange import NoHead, publication, solve_head, summed
-from raflora.coordinator.moments_and_sketches.data_bases import mean_sketch, unmasked_sketch, with_bases
 from raflora.coordinator.settings_rules import counts_facts
-from raflora.simulation.clients.local_work import EvaluationSet, SketchTask, SketchWork, StatisticsTask, StatisticsWork
-from raflora.simulation.data.population import SimulatedClient
+from raflora.simulation.clients.local_work import EvaluationSet, StatisticsTask, StatisticsWork
 from raflora.simulation.engine.driver import DIVERGENCES, Driver, RoundCallbacks, failure_reason
-from raflora.simulation.engine.secure_sum import secure_sketch_sum
 
 
 def evaluate_published(driver: Driver, opened: OpenRound) -> None:
@@ -74,24 +70,6 @@ def exchange_statistics(driver: Driver, opened: OpenRound, callbacks: RoundCallb
     driver.ask(publication(command, total, impurities, (digest_of(encode(adapter)), stored), manifest.recipe))
 
 
-def exchange_sketches(driver: Driver, opened: OpenRound, callbacks: RoundCallbacks) -> None:
-    """Average all clients' basis sketches, and publish the initial adapter with their directions."""
-    manifest = driver.setup.manifest
-    try:
-        sketches = list(_sketches(driver, opened, callbacks))
-    except DIVERGENCES as error:
-        driver.ask(AbortRound(opened.number, failure_reason(error)))
-        return
-    if manifest.protection.is_masked:
-        mean = unmasked_sketch(secure_sketch_sum(manifest, sketches))
-    else:
-        num_examples = [client.num_examples for client, _ in sketches]
-        mean = mean_sketch([sketch for _, sketch in sketches], num_examples, manifest.adapter.global_rank)
-    adapter = with_bases(driver.checkpoint.adapter, mean)
-    driver.checkpoint = replace(driver.checkpoint, adapter=adapter)
-    driver.ask(PublishHead(opened.attempt, digest_of(encode(adapter)), "", 0))
-
-
 def _statistics(driver: Driver, opened: OpenRound, layer: OutputLayer, callbacks: RoundCallbacks) -> Iterator[bytes]:
     """Submit and yield each client's statistics, checked as by a coordinator."""
     manifest = driver.setup.manifest
@@ -106,20 +84,3 @@ def _statistics(driver: Driver, opened: OpenRound, layer: OutputLayer, callbacks
         driver.upload(opened, assignment, got.digest, content)
         callbacks.trained(replace(opened, number=1), 0)
         yield content
-
-
-def _sketches(
-    driver: Driver, opened: OpenRound, callbacks: RoundCallbacks
-) -> Iterator[tuple[SimulatedClient, Adapter]]:
-    """Submit and yield each client's sketch, in the order of the client IDs."""
-    manifest = driver.setup.manifest
-    work = driver.setup.work
-    assert isinstance(work, SketchWork), "the clients offered sketches"  # noqa: S101
-    for assignment, client, got in driver.handed_out(sorted(opened.assignments, key=lambda each: each.client_id)):
-        layout = manifest.sketch_layout(assignment.rank)
-        plan = manifest.plan(1, client.client_id)
-        task = SketchTask(client, got.adapter, manifest.scaling(assignment.rank), plan, layout.rank)
-        content = encode(work.sketch(task), layout.dtype)
-        driver.upload(opened, assignment, got.digest, content)
-        callbacks.trained(replace(opened, number=1), 0)
-        yield client, decode(content, layout, client.client_id)

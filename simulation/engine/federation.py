@@ -2,8 +2,8 @@
 
 Requests, digests, wire rounding, seeds and cohorts are those of the service, so the published adapters are
 byte-identical to what a coordinator and its workers would publish. Each client's DP-SGD parameters come from the
-worker's privacy accounting. Time is simulated: it advances while waiting for a deadline, and while clients with a
-`Speed` train and transfer. This module bases no decision on a clock and accesses no files.
+worker's privacy accounting. Time is simulated: it advances only while waiting for a deadline. This module bases no
+decision on a clock and accesses no files.
 """
 
 import json
@@ -23,7 +23,6 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection
 from raflora.common.moments_and_sketches.moments import split_moments
 from raflora.common.recipe.cursor import Cursor, round_blocks
-from raflora.common.recipe.partial_training import partial_weight
 from raflora.common.recipe.update_weight import update_weight
 from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
 from raflora.common.secure_aggregation.roster import Attempt
@@ -47,7 +46,6 @@ from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, R
 from raflora.coordinator.federation.small_sites import rounds_covered
 from raflora.coordinator.federation.state import Phase, Profile, State
 from raflora.coordinator.federation.step import Aggregate, pending
-from raflora.coordinator.federation.transitions.deadlines import upload_by
 from raflora.coordinator.global_adapter.merging import change_rule, finish_round
 from raflora.coordinator.global_adapter.noised_sums import after_head_sum, step_of, sum_request
 from raflora.coordinator.global_adapter.server_momentum import momentum_of
@@ -68,9 +66,10 @@ from raflora.simulation.engine.driver import (
     Setup,
     failure_reason,
 )
-from raflora.simulation.engine.exchanges import evaluate_published, exchange_sketches, exchange_statistics
+from raflora.simulation.engine.exchanges import evaluate_published, exchange_statistics
+from raflora.simulation.engine.moments_and_sketches import exchange_sketches
 from raflora.simulation.engine.secure_sum import Trained, claim_of, noised_sum, secure_sum, share_of_whole
-from raflora.simulation.engine.traffic import timing_of, upload_bytes
+from raflora.simulation.engine.traffic import upload_bytes
 from raflora.simulation.engine.transfers import RoundTransfers
 from raflora.simulation.experiment import PrivacySection
 from raflora.worker.agent.privacy.accounting import noise_for
@@ -181,31 +180,27 @@ class _RoundDriver(Driver):
         if isinstance(setup.work, ParallelWork):
             setup.work.expect([task for task, _ in tasks.values()])
         self._positions = {}
-        tokens = {}
-        if self._timings:  # the clients start together, and finish in the order of their times
-            order = sorted((a for a in order if a.client_id in tasks), key=lambda a: self._timings[a.client_id].seconds)
-            tokens = {each.client_id: self._claim(opened, each, tasks[each.client_id][1]) for each in order}
+        is_narrow = bool(opened.change_bounds) and len(order) <= MAX_NARROW_MEMBERS
         for done, assignment in enumerate(order):
             if done:
                 callbacks.trained(opened, done)
-            if self._timings:
-                self._advance_to(opened.opened_at + self._timings[assignment.client_id].seconds, opened)
             if not self._is_open(opened) or self.checkpoint.state.phase is Phase.AGGREGATING:
                 break  # too many clients have failed, or the remaining ones are late
             if assignment.client_id not in tasks:
                 continue
             task, digest = tasks[assignment.client_id]
-            token = tokens.get(assignment.client_id) or self._claim(opened, assignment, digest)
+            token = self._claim(opened, assignment, digest)
             try:
                 update, rank = self._train_client(task)
                 updates[assignment.client_id] = self._submit(opened, task, update, (token, digest))
             except DIVERGENCES as error:
                 self.ask(Fail(assignment.client_id, token, failure_reason(error)))
                 continue
-            self._upload_bytes += self._upload_size(opened, task, rank)
+            self._upload_bytes += upload_bytes(
+                setup.manifest, rank, has_moments=task.sends_moments, is_narrow=is_narrow
+            )
             if rank < assignment.rank:
                 shrunk[assignment.client_id] = rank
-        self._timings = {}
         callbacks.trained(opened, len(opened.assignments))
         return updates, shrunk
 
@@ -253,33 +248,8 @@ class _RoundDriver(Driver):
                 uses_flashcards=counts_facts(manifest),
                 blocks=round_blocks(cursor, plan, client.num_examples) if continues else None,
             )
-            tasks[client_id] = self._timed(task, opened) if setup.speeds else task, got.digest
+            tasks[client_id] = task, got.digest
         return tasks
-
-    def _timed(self, task: LocalTask, opened: OpenRound) -> LocalTask:
-        """Note how long the task takes, and return it with the step at which its client runs out of time."""
-        manifest = self.setup.manifest
-        name = task.client.client_id
-        rank = task.adapter.rank
-        sizes = self._download_size(opened, name, rank), self._upload_size(opened, task, rank)
-        speed = self.setup.speeds[name]
-        speed = replace(speed, uploads_partial_updates=False) if task.privacy else speed
-        time_limit = upload_by(self.checkpoint.state, opened) - opened.opened_at
-        timing = timing_of(
-            speed,
-            task.plan,
-            task.client.num_examples,
-            transfer_bytes=sizes,
-            time_limit=time_limit,
-            is_masked=manifest.protection.is_masked,
-            block_ends=task.blocks.stops if task.blocks else (),
-        )
-        self._timings[name] = timing
-        return replace(task, stops_after=timing.partial.steps if timing.partial else 0)
-
-    def _upload_size(self, opened: OpenRound, task: LocalTask, rank: int) -> int:
-        is_narrow = bool(opened.change_bounds) and len(opened.assignments) <= MAX_NARROW_MEMBERS
-        return upload_bytes(self.setup.manifest, rank, has_moments=task.sends_moments, is_narrow=is_narrow)
 
     def _train_client(self, task: LocalTask) -> tuple[LocalUpdate, int]:
         """Train one client. Return its update and its rank after pruning."""
@@ -306,27 +276,22 @@ class _RoundDriver(Driver):
         if self._transfers and manifest.uploads_changes:
             content = self._transfers.upload(task, received)
             change = RowFile(content, ChangeLayout(layout), client_id)
-        timing = self._timings.get(client_id)
-        cut = timing.partial if timing else None
         examples = task.client.num_examples
-        examples = partial_weight(examples, cut.steps, cut.planned_steps, task.plan.batch_size) if cut else examples
         update = Update(
             digest=digest_of(content),
             size_bytes=len(content),
             num_examples=examples,
             metrics={**trained.metrics, "train_loss": trained.train_loss},
-            training_seconds=timing.training_seconds if timing else trained.seconds,
-            partial=cut,
+            training_seconds=trained.seconds,
         )
         self.ask(SubmitUpdate(client_id, token, opened.number, opened.attempt, slice_digest, update))
         if manifest.protection.is_masked:
-            weighted = replace(task.client, train=task.client.train[:examples])
-            self._trained[client_id] = replace(task, client=weighted), received
+            self._trained[client_id] = task, received
         if task.blocks is not None:
-            self._positions[client_id] = task.blocks.position_after(task.stops_after)
+            self._positions[client_id] = task.blocks.end
         scaling = task.scaling
         counted = update_weight(task.plan, examples, rounds_covered(self.checkpoint.state, opened.training, client_id))
-        steps = manifest.steps(counted.examples, opened.training, cut)
+        steps = manifest.steps(counted.examples, opened.training)
         core_steps = manifest.core_steps(counted.examples, opened.training)
         adapter, moments = split_moments(effective(received, scaling=scaling))
         return EffectiveUpdate(client_id, adapter, counted.weight, steps, scaling, core_steps, moments, change)
@@ -390,8 +355,15 @@ class _RoundDriver(Driver):
         for client_id, rank in sorted(shrunk.items()):
             self.ask(SetRank(client_id, rank))
         earlier = previous if state.known_rules.has_momentum and state.round else None
-        self.checkpoint = replace(self.checkpoint, adapter=merged.adapter, base=base, earlier=earlier, drifts=drifts)
-        self._keep_client_state()
+        self.checkpoint = replace(
+            self.checkpoint,
+            adapter=merged.adapter,
+            base=base,
+            earlier=earlier,
+            drifts=drifts,
+            positions={**self.checkpoint.positions, **self._positions},
+            momenta=self._momenta,
+        )
         self.ask(Publish(command.number, command.attempt, digest, json.dumps(record), replica))
 
     def _next_drifts(self, merged: Adapter, replica: ReplicaRecord | None, inputs: Sequence[EffectiveUpdate]) -> Drifts:
@@ -402,10 +374,6 @@ class _RoundDriver(Driver):
             return {}
         after = RoundTransfers(manifest, merged, replica, at.transfers) if self._transfers else merged
         return next_drifts(manifest, self._transfers or at.adapter, after, inputs)
-
-    def _keep_client_state(self) -> None:
-        positions = {**self.checkpoint.positions, **self._positions}
-        self.checkpoint = replace(self.checkpoint, positions=positions, momenta=self._momenta)
 
     def _finish_transfers(self, command: Aggregate, merged: AggregationResult) -> ReplicaRecord | None:
         if self._transfers is None:

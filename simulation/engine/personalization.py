@@ -87,7 +87,7 @@ def gains_of(
         received = last.for_rank(client.rank)
         shifted = _with_class_prior(over, client, received)
         # A closed-form head cannot be combined with the baseline's (worker/agent/personalization/training.py).
-        start, other = (shifted or received, None) if checkpoint.freezes_head else (received, alone)
+        start, other = (shifted or received, None) if checkpoint.state.freezes_head else (received, alone)
         scores = _CandidateScores(
             alone=judged,
             together=_score_examples(over, client, received),
@@ -156,7 +156,7 @@ def _with_class_prior(
         return None
     labels = np.array([finished.train_labels[index] for index in client.train], np.int64)
     counts = np.bincount(labels, minlength=len(manifest.model.labels))
-    is_closed_form = finished.checkpoint.freezes_head
+    is_closed_form = finished.checkpoint.state.freezes_head
     shifted = with_class_prior(received.adapter, manifest.spec, counts.tolist(), has_closed_form_head=is_closed_form)
     return None if shifted is None else replace(received, adapter=shifted)
 

@@ -10,7 +10,6 @@ import numpy as np
 from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.lora.head_statistics import Numbers
 from raflora.common.modes import TrainedParts
-from raflora.common.moments_and_sketches.basis_sketch import sketch_roster
 from raflora.common.privacy.noise import noise_part, total_variance, with_noise
 from raflora.common.privacy.queries import HEAD_QUERIES, Query
 from raflora.common.recipe.adapter_steps import unclipped_change
@@ -26,7 +25,6 @@ from raflora.coordinator.federation.state import State
 from raflora.coordinator.global_adapter.noised_sums import Unmasked, shares_of_head
 from raflora.coordinator.manifest import Manifest, num_rounds_of
 from raflora.simulation.clients.local_work import LocalTask
-from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.experiment import PrivacySection
 from raflora.worker.agent.privacy.budget import sum_delta, sum_noise
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining, QuantizedUpdate, has_trained_cores
@@ -46,16 +44,7 @@ def secure_sum(
         attempt, members, plan, fewest, has_cores=manifest.trained_parts is TrainedParts.FACTORS_AND_CORE
     )
     kept = {client_id: _kept(manifest, task, update) for client_id, (task, update) in trained.items()}
-    return _summed(with_narrow_words(roster, change_bounds), kept, manifest.update_spec, manifest.adapter.global_rank)
-
-
-def secure_sketch_sum(manifest: Manifest, sketches: Sequence[tuple[SimulatedClient, Adapter]]) -> MaskedSum:
-    """Return what a coordinator would unmask of these basis sketches. Raises InvalidRequest for too few."""
-    rank = manifest.adapter.global_rank
-    members = [Member(c.client_id, c.client_id, c.rank, c.num_examples, 1.0, b"", b"") for c, _ in sketches]
-    roster = sketch_roster(Attempt("", 0, 1), members, rank, manifest.aggregation.min_organisations)
-    kept = {c.client_id: KeptTraining.of_sketch(sketch, manifest.sketch_layout(c.rank)) for c, sketch in sketches}
-    return _summed(roster, kept, AdapterSpec(manifest.spec.modules), rank)
+    return sum_words(with_narrow_words(roster, change_bounds), kept, manifest.update_spec, manifest.adapter.global_rank)
 
 
 def claim_of(section: PrivacySection | None, num_examples: int) -> PrivacyClaim | None:
@@ -94,7 +83,8 @@ def noised_sum(values: Mapping[str, Numbers], state: State, share: float, seed: 
     return Unmasked(sum(noised, start=np.zeros(())), total_variance(members), tuple(members))
 
 
-def _summed(roster: Roster, kept: Mapping[str, KeptTraining], spec: AdapterSpec, global_rank: int) -> MaskedSum:
+def sum_words(roster: Roster, kept: Mapping[str, KeptTraining], spec: AdapterSpec, global_rank: int) -> MaskedSum:
+    """Quantize what each client has kept, add up the words, and return the dequantized sum."""
     sums: dict[int, list[Words]] = {}  # by piece, because their words differ in width
     for client_id, own in kept.items():
         segments: dict[int, list[Words]] = {}

@@ -73,18 +73,15 @@ class RoundTransfers:
             rest = decode_remainder(b"".join(self._replica.remainder(rank)), manifest.remainder_layout(rank), "replica")
         return ReceivedAdapter(decode(content, manifest.layout(rank), "replica"), digest_of(content), rest)
 
-    def download_bytes(self, client_id: str) -> int:
-        """Return what a client must download to have the replica."""
+    def download(self, client_id: str) -> int:
+        """Give a client the replica, and return the number of bytes that this takes."""
         held = self._held.get(client_id)
+        self._held[client_id] = self._record.digest
         if held == self._record.digest:
             return 0
         layout = self._manifest.replica_layout
         patches = patches_to_apply(self._record.patches, lambda digest: digest == held, layout)
         return len(patches) * self._manifest.patch_bytes or layout.size_bytes
-
-    def note_download(self, client_id: str) -> None:
-        """Record that a client has the replica."""
-        self._held[client_id] = self._record.digest
 
     def upload(self, task: LocalTask, update: Adapter) -> bytes:
         """Return the file that a client uploads."""

@@ -5,11 +5,11 @@ from math import inf
 
 import pytest
 from structlog.testing import capture_logs
+from timed_sites import Speed, timing_of
 from transformers import TrainerControl, TrainerState
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.partial_training import TimeLimit, partial_weight
-from raflora.simulation.engine.traffic import Speed, timing_of
 from raflora.worker.agent.context import LinkSpeed
 from raflora.worker.agent.tasks.context import ProgressLog
 from raflora.worker.trainer.time_limit import StopInTime

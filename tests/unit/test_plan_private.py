@@ -1,25 +1,19 @@
 """The differential privacy forecast of `raflora plan`, checked against measurements and hand calculations."""
 
 import json
-from functools import partial
+import math
+from dataclasses import replace
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import pytest
 from plans import LLAMA, SMALL, STEP, config_of, site, told_plan
 
-from benchmarks.private_picture import measured
+from benchmarks.private_picture import RESULTS, costs_in, measured
 from raflora.cli.main import main
-from raflora.cli.manual import pages_folder
 from raflora.cli.planning.cost import PlanInputs
-from raflora.cli.planning.dp_forecast import (
-    LORA,
-    TABLE,
-    PrivateForecast,
-    forecast_private,
-    noise_multipliers,
-    utility_curve_for,
-)
+from raflora.cli.planning.dp_forecast import CORE, PrivateForecast, forecast_private, noise_multipliers, signal_to_noise
 from raflora.worker.agent.privacy.accounting import noise_for
 from raflora.worker.policy_config import PrivacyPolicy
 
@@ -121,26 +115,22 @@ def test_the_privacy_budget_can_come_from_the_worker_settings(
     assert "With epsilon 3 at every site" in told
 
 
-def test_measurements_of_core_matrices_are_used_if_the_table_has_them(tmp_path: Path) -> None:
-    table = tmp_path / "private.csv"
-    lines = (pages_folder() / TABLE).read_text().splitlines()
-    table.write_text("\n".join(line for line in lines if ",core," not in line) + "\n")
-    of_core = partial(utility_curve_for, table, trains_core=True, has_extra_core=False)
-    clarity, notes = of_core()
-    assert clarity == LORA
-    assert "measurements with LoRA factors, not with core matrices" in notes[0]
+def test_the_curve_of_core_matrices_is_the_fit_to_their_measurements() -> None:
+    midpoints = []
+    for cost in costs_in(RESULTS / "private.csv", "core"):
+        sites, epsilon, batch, steps, _ = cost.kind
+        noise = noise_multipliers(PrivacyPolicy(epsilon=epsilon), batch, {cost.records: steps})
+        snr = signal_to_noise([cost.records] * sites, batch, {cost.records: steps}, noise)
+        kept = min(max(cost.kept, 0.02), 0.98)
+        midpoints.append(math.log(snr) - math.log(kept / (1 - kept)) / CORE.steepness)
+    assert CORE.half_kept_at == pytest.approx(math.exp(fmean(midpoints)), rel=1e-4)
 
-    with table.open("a") as file:  # 75 % and 60 % of the gain, more than LoRA keeps
-        file.write("5,core,,0.02,90.2,0.1,3\n5,core,8,0.02,83.2,0.1,3\n5,core,3,0.02,79.0,0.1,3\n")
-    clarity, notes = of_core()
-    assert notes == ()
-    inputs = PlanInputs(config_of(training__batch_size=256, training__local_steps=10), SMALL, LLAMA, STEP, SITES)
-    kept = []
-    for epsilon in (8.0, 3.0):
-        found = forecast_private(inputs, PrivacyPolicy(epsilon=epsilon, rounds=10), 5, clarity)
-        assert found is not None
-        kept.append(found.batches[0].gain_kept)
-    assert kept == pytest.approx([0.75, 0.60], abs=0.05)
+
+def test_core_matrices_keep_more_of_the_gain_than_lora_factors() -> None:
+    steps = (STEP, replace(STEP, trains_core=True))
+    budget = PrivacyPolicy(epsilon=8.0)
+    lora, core = (forecast_private(PlanInputs(config_of(), SMALL, LLAMA, step, SITES), budget, 5) for step in steps)
+    assert core.batches[0].gain_kept > lora.batches[0].gain_kept
 
 
 def test_the_privacy_estimate_excludes_a_core_matrix_trained_beside_slices(

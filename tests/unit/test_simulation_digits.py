@@ -11,9 +11,9 @@ from tiny_models import random_adapter
 from trainer_fork_server import with_torch
 from transformers import AutoModelForImageClassification
 
+from benchmarks.pretrain_digits import accuracy, as_pixels
 from raflora.simulation.check_adapter import check_adapter
 from raflora.simulation.data.digits import BASE_FOLDER, LABELS, digits_task, sample_for, sites_for, write_jsonl
-from raflora.simulation.data.pretrain_digits import accuracy, as_pixels
 from raflora.worker.adapter_files.peft_format import write_peft_folder
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.reading import read_rows

@@ -1,6 +1,7 @@
-"""Pretraining of the demo's base model: `python -m raflora.simulation.data.pretrain_digits [FOLDER]`.
+"""Pretraining of the demo's base model: `python -m benchmarks.pretrain_digits [FOLDER]`.
 
-The model is a small ViT, trained on 500 upright digits. It is committed in digits_base/, so running this is optional.
+The model is a small ViT, trained on 500 upright digits. It is committed in simulation/digits_base/, so running this is
+optional.
 """
 
 import sys
