@@ -156,7 +156,18 @@ def _zero_model(folder: Path, shape: str, given: argparse.Namespace) -> AdaptedM
         base.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
     live = put_lora(base, [name for name, _ in base.named_modules() if name.endswith("_proj")], (), RANK, "one")
     spec = spec_of(live, (), "one")
-    return AdaptedModel(live, task_named(TASK), folder, (), torch.device("cpu"), "", spec, (), RANK, "one")
+    return AdaptedModel(
+        live=live,
+        task=task_named(TASK),
+        folder=folder,
+        labels=(),
+        device=torch.device("cpu"),
+        base_model_digest="",
+        spec=spec,
+        modules_to_save=(),
+        rank=RANK,
+        adapter_name="one",
+    )
 
 
 def _download(folder: Path, manifest: Manifest) -> Train:

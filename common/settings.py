@@ -97,10 +97,9 @@ def load_settings(
         raise
 
 
-def environment_keys(environ: Mapping[str, str] | None = None) -> tuple[str, ...]:
+def environment_keys() -> tuple[str, ...]:
     """Return the keys that the environment overrides, in the form that --set uses, such as "rounds.quorum"."""
-    environment = os.environ if environ is None else environ
-    names = sorted(name for name in environment if name.startswith(ENVIRONMENT_PREFIX))
+    names = sorted(name for name in os.environ if name.startswith(ENVIRONMENT_PREFIX))
     return tuple(name.removeprefix(ENVIRONMENT_PREFIX).lower().replace(_SEPARATOR, ".") for name in names)
 
 
@@ -122,10 +121,9 @@ def environment_for_sites(trainers: Path | None) -> dict[str, str]:
     return {**current_environment(), TRAINERS_VARIABLE: str(trainers or "")}
 
 
-def trainer_fork_server(environ: Mapping[str, str] | None = None) -> Path | None:
+def trainer_fork_server() -> Path | None:
     """Return the socket of the trainers' fork server, or None at a real site, where trainers start normally."""
-    environment = os.environ if environ is None else environ
-    socket = environment.get(TRAINERS_VARIABLE)
+    socket = os.environ.get(TRAINERS_VARIABLE)
     return Path(socket) if socket else None
 
 
@@ -134,31 +132,27 @@ def environment_for_restart() -> dict[str, str]:
     return {**current_environment(), RESTART_VARIABLE: "1"}
 
 
-def take_restart_marker(environ: MutableMapping[str, str] | None = None) -> bool:
+def take_restart_marker() -> bool:
     """Return whether this process was restarted, and remove the marker so that children do not inherit it."""
-    environment = os.environ if environ is None else environ
-    return bool(environment.pop(RESTART_VARIABLE, ""))
+    return bool(os.environ.pop(RESTART_VARIABLE, ""))
 
 
-def take_site(environ: MutableMapping[str, str] | None = None) -> str:
+def take_site() -> str:
     """Return the address of the worker that started this script, or an empty string if no worker did.
 
     The variable is removed so that children do not inherit it.
     """
-    environment = os.environ if environ is None else environ
-    return environment.pop(SITE_VARIABLE, "")
+    return os.environ.pop(SITE_VARIABLE, "")
 
 
-def number_of_processes(environ: Mapping[str, str] | None = None) -> int:
+def number_of_processes() -> int:
     """Return the world size set by a launcher (torchrun, accelerate), or 1 without a launcher."""
-    environment = os.environ if environ is None else environ
-    world_size = environment.get("WORLD_SIZE", "")
+    world_size = os.environ.get("WORLD_SIZE", "")
     return int(world_size) if world_size.isdigit() else 1
 
 
-def read_at_import(environ: Mapping[str, str] | None = None) -> dict[str, str]:
+def read_at_import(environment: Mapping[str, str] = os.environ) -> dict[str, str]:
     """Return the variables that the interpreter and libraries read at import. A forked process keeps their effect."""
-    environment = os.environ if environ is None else environ
     return {name: text for name, text in environment.items() if _READ_AT_IMPORT.fullmatch(name)}
 
 
@@ -182,12 +176,11 @@ class LaunchContext:
     is_foreign: bool  # whether accelerate is configured for DeepSpeed or Megatron
 
 
-def take_launch(environ: MutableMapping[str, str] | None = None) -> LaunchContext:
+def take_launch(environment: MutableMapping[str, str] = os.environ) -> LaunchContext:
     """Read the launcher's variables and remove them from the environment, so that no library acts on them.
 
     Raises ConfigError naming the variable that is missing.
     """
-    environment = os.environ if environ is None else environ
     try:
         launched = LaunchContext(
             rank=int(_first(environment, _RANK)),
@@ -243,33 +236,29 @@ def _is_private_setting(name: str) -> bool:
     return name.startswith(ENVIRONMENT_PREFIX) or name == IDENTITY_VARIABLE
 
 
-def coordinator_address(environ: Mapping[str, str] | None = None, otherwise: str = "") -> str:
+def coordinator_address(environment: Mapping[str, str] = os.environ, otherwise: str = "") -> str:
     """Return the coordinator address to use when the command line gives none."""
-    environment = os.environ if environ is None else environ
     return environment.get(ADDRESS_VARIABLE) or otherwise or DEFAULT_ADDRESS
 
 
-def identity_folder(environ: Mapping[str, str] | None = None) -> Path | None:
+def identity_folder() -> Path | None:
     """Return the identity folder from the environment, if set. It applies when the command line gives none."""
-    environment = os.environ if environ is None else environ
-    folder = environment.get(IDENTITY_VARIABLE)
+    folder = os.environ.get(IDENTITY_VARIABLE)
     return Path(folder).expanduser() if folder else None
 
 
-def data_folder(environ: Mapping[str, str] | None = None) -> Path | None:
+def data_folder() -> Path | None:
     """Return the data folder from the environment, if set. It applies when an experiment names none."""
-    environment = os.environ if environ is None else environ
-    folder = environment.get(DATA_VARIABLE)
+    folder = os.environ.get(DATA_VARIABLE)
     return Path(folder).expanduser() if folder else None
 
 
-def hub_address(environ: Mapping[str, str] | None = None) -> str:
+def hub_address() -> str:
     """Return the Hub URL that the Hugging Face libraries use, or an empty string in offline mode."""
-    environment = os.environ if environ is None else environ
-    offline = environment.get("HF_HUB_OFFLINE") or environment.get("TRANSFORMERS_OFFLINE", "")
+    offline = os.environ.get("HF_HUB_OFFLINE") or os.environ.get("TRANSFORMERS_OFFLINE", "")
     if offline.upper() in {"1", "ON", "YES", "TRUE"}:
         return ""
-    address = environment.get("HF_ENDPOINT", "").rstrip("/")
+    address = os.environ.get("HF_ENDPOINT", "").rstrip("/")
     return address if address.startswith(("http://", "https://")) else "https://huggingface.co"
 
 
@@ -294,31 +283,28 @@ def store_environment() -> StoreEnvironment:
     )
 
 
-def failpoints_plan(environ: Mapping[str, str] | None = None) -> str:
+def failpoints_plan() -> str:
     """Return the failpoint plan set by a test (see raflora.common.system.failpoints), or an empty string."""
-    environment = os.environ if environ is None else environ
-    return environment.get(FAILPOINTS_VARIABLE, "")
+    return os.environ.get(FAILPOINTS_VARIABLE, "")
 
 
-def proxy_url(environ: Mapping[str, str] | None = None) -> tuple[str, str]:
+def proxy_url() -> tuple[str, str]:
     """Return the name of the variable that sets the proxy to the coordinator and its URL, or two empty strings.
 
     As in gRPC, the first variable that is set wins even if it is empty. As in curl, the default scheme is http.
     """
-    environment = os.environ if environ is None else environ
     names = ("grpc_proxy", "https_proxy", "http_proxy", "HTTPS_PROXY", "HTTP_PROXY")
-    found = next((name for name in names if name in environment), "")
-    url = environment.get(found, "").strip()
+    found = next((name for name in names if name in os.environ), "")
+    url = os.environ.get(found, "").strip()
     return found, url if "://" in url or not url else f"http://{url}"
 
 
-def grpc_proxy(environ: Mapping[str, str] | None = None) -> tuple[str, str]:
+def grpc_proxy() -> tuple[str, str]:
     """Return the name of the variable that sets gRPC's proxy, if any, and the list of hosts that bypass the proxy."""
-    environment = os.environ if environ is None else environ
-    found, url = proxy_url(environment)
-    exempt = ",".join(filter(None, (environment.get("no_proxy"), environment.get("NO_PROXY", "").strip())))
+    found, url = proxy_url()
+    exempt = ",".join(filter(None, (os.environ.get("no_proxy"), os.environ.get("NO_PROXY", "").strip())))
     is_used = url.startswith("http://")  # gRPC supports only HTTP proxies
-    return found if is_used else "", environment.get("no_grpc_proxy", exempt)
+    return found if is_used else "", os.environ.get("no_grpc_proxy", exempt)  # noqa: SIM112
 
 
 def login_name() -> str:

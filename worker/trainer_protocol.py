@@ -6,9 +6,10 @@ Adapter weights are passed in files, never through the pipes. This module import
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from typing import Any, TypeAlias
+from functools import cache
+from typing import Any, TypeAlias, cast, get_args
 
-from pydantic import TypeAdapter
+from pydantic import TypeAdapter, ValidationError
 
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
@@ -16,8 +17,8 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.cursor import Cursor
 from raflora.common.recipe.partial_training import TimeLimit
 from raflora.common.reports.counts import CountLimits
-from raflora.common.reports.data_summary import DataSummary, summary_from
-from raflora.common.reports.preprocessing import Preprocessing, preprocessing_from
+from raflora.common.reports.data_summary import DataSummary
+from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.reports.retention import Retention
 from raflora.common.reports.sums import Sums
 from raflora.worker.adapter_files.prompting import Prompting
@@ -146,9 +147,7 @@ class Train:
     # a process group or with a custom training script. With `checkpoint_dir`, only the checkpoints are kept.
     keeps_steps: bool = False
     drift_path: str = ""  # the file with this round's drift (common/lora/drift.py); empty: none
-    sends_moments: bool = (
-        False  # the update also contains the cores' input moments (common/moments_and_sketches/moments.py)
-    )
+    sends_moments: bool = False  # the update also contains the cores' input moments
     time_limit: TimeLimit | None = None  # None: take all steps
     cursor: Cursor | None = None  # None: the plan alone selects the examples
     checkpoint_dir: str = ""  # for this task's checkpoints; empty: it takes none
@@ -179,9 +178,9 @@ class Evaluate:
 class Detectors:
     """What searches a site's records besides the patterns, as in `raflora deidentify`."""
 
-    classifiers: Sequence[str] = ()  # folders or Hub IDs
-    listed: Sequence[str] = ()  # the files with known identifiers
-    kept: Sequence[str] = ()  # the files with values that are none
+    classifiers: tuple[str, ...] = ()  # folders or Hub IDs
+    listed: tuple[str, ...] = ()  # the files with known identifiers
+    kept: tuple[str, ...] = ()  # the files with values that are none
 
 
 @dataclass(frozen=True)
@@ -452,23 +451,15 @@ def to_line(message: Request | Answer) -> bytes:
 
 def request_from_line(line: bytes) -> Request:
     """Parse a message from the agent. Raises InvalidRequest if the line is not a valid request."""
-    content = _content_of(line)
-    try:
-        return _request(content.pop("kind"), content)
-    except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise InvalidRequest(f"trainer: a request with unexpected or missing fields: {error}") from None
+    return cast(Request, _parse(line, get_args(Request), "request"))
 
 
 def answer_from_line(line: bytes) -> Answer:
     """Parse a message from the trainer. Raises InvalidRequest if the line is not a valid answer."""
-    content = _content_of(line)
-    try:
-        return _answer(content.pop("kind"), content)
-    except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise InvalidRequest(f"trainer: an answer with unexpected or missing fields: {error}") from None
+    return cast(Answer, _parse(line, get_args(Answer), "answer"))
 
 
-def _content_of(line: bytes) -> dict[str, Any]:
+def _parse(line: bytes, kinds: Sequence[type], what: str) -> object:
     if len(line) > MAX_LINE_BYTES:
         raise InvalidRequest(f"trainer: a line of {len(line)} bytes; at most {MAX_LINE_BYTES} are read")
     try:
@@ -477,117 +468,17 @@ def _content_of(line: bytes) -> dict[str, Any]:
         raise InvalidRequest("trainer: a line that is not JSON") from None
     if not isinstance(content, dict) or "kind" not in content:
         raise InvalidRequest("trainer: a line that is not a protocol message")
-    return content
+    name = content.pop("kind")
+    kind = next((each for each in kinds if each.__name__ == name), None)
+    if kind is None:
+        raise InvalidRequest(f"trainer: unknown {what} {name!r}")
+    try:
+        return _validator_of(kind).validate_python(content, extra="forbid")
+    except ValidationError as error:  # its own text would quote the values
+        fields = ", ".join(".".join(map(str, each["loc"])) for each in error.errors())
+        raise InvalidRequest(f"trainer: {what} {name} with unexpected or missing fields: {fields}") from None
 
 
-def _request(kind: object, content: dict[str, Any]) -> Request:  # noqa: C901, PLR0912 - one case for each request
-    match kind:
-        case "Load":
-            return Load(order=_order(content.pop("order")), **content)
-        case "DryRun":
-            return DryRun(order=_order(content.pop("order")), **content)
-        case "Preview":
-            return Preview(order=_order(content.pop("order")), **content)
-        case "Train":
-            plan = TrainingPlan(**content.pop("plan"))
-            remainder = _remainder(content)
-            privacy = _privacy(content)
-            examples = tuple(content.pop("examples", ()))
-            limit = _time_limit(content)
-            content["cursor"] = Cursor(**fields) if (fields := content.get("cursor")) else None
-            content["momentum"] = MomentumFiles(**fields) if (fields := content.get("momentum")) else None
-            return Train(
-                plan=plan, remainder=remainder, privacy=privacy, examples=examples, time_limit=limit, **content
-            )
-        case "Evaluate":
-            return _evaluate(content)
-        case "Collect":
-            return Collect(given=_evaluate(content.pop("given")), detectors=_detectors(content), **content)
-        case "Sketch":
-            plan = TrainingPlan(**content.pop("plan"))
-            return Sketch(given=_evaluate(content.pop("given")), plan=plan, time_limit=_time_limit(content), **content)
-        case "Compare":
-            return Compare({title: _evaluate(each) for title, each in content.pop("adapters").items()}, **content)
-        case "AskIdentifiers":
-            return AskIdentifiers(given=_evaluate(content.pop("given")), detectors=_detectors(content), **content)
-        case "ScoreAnswers":
-            return ScoreAnswers(given=_evaluate(content.pop("given")), **content)
-        case "CheckFacts":
-            return CheckFacts(given=_evaluate(content.pop("given")), **content)
-        case "CheckRetention":
-            return CheckRetention(given=_evaluate(content.pop("given")), **content)
-        case "End":
-            result = content.pop("result")
-            return End(result=None if result is None else _evaluate(result), **content)
-        case "Stop":
-            return Stop(**content)
-        case other:
-            raise InvalidRequest(f"trainer: unknown request {other!r}")
-
-
-def _evaluate(content: dict[str, Any]) -> Evaluate:
-    plan = EvaluationPlan(**content.pop("plan"))
-    limits = content.pop("counting", None)
-    counting = None if limits is None else CountLimits(**limits)
-    quantities = tuple(content.pop("quantities", ()))
-    return Evaluate(plan=plan, remainder=_remainder(content), counting=counting, quantities=quantities, **content)
-
-
-def _remainder(content: dict[str, Any]) -> RemainderFile | None:
-    fields = content.pop("remainder", None)
-    return None if fields is None else RemainderFile(**fields)
-
-
-def _detectors(content: dict[str, Any]) -> Detectors:
-    return Detectors(**{name: tuple(values) for name, values in content.pop("detectors", {}).items()})
-
-
-def _time_limit(content: dict[str, Any]) -> TimeLimit | None:
-    fields = content.pop("time_limit", None)
-    return None if fields is None else TimeLimit(**fields)
-
-
-def _privacy(content: dict[str, Any]) -> Privacy | None:
-    fields = content.pop("privacy", None)
-    return None if fields is None else Privacy(**fields)
-
-
-def _order(fields: dict[str, Any]) -> ModelOrder:
-    read: dict[str, Any] = {key: tuple(value) if isinstance(value, list) else value for key, value in fields.items()}
-    return ModelOrder(**read)
-
-
-def _answer(kind: object, content: dict[str, Any]) -> Answer:
-    match kind:
-        case "Loaded":
-            modules = tuple((name, out, into) for name, out, into in content.pop("modules"))
-            tensors = tuple((name, tuple(shape)) for name, shape in content.pop("tensors"))
-            class_counts = tuple(content.pop("class_counts", ()))
-            summary = None if (fields := content.pop("summary", None)) is None else summary_from(fields)
-            lists = ("num_records", "num_groups", "token_layers")
-            content |= {name: tuple(content[name]) for name in lists if content.get(name) is not None}
-            if used := content.get("preprocessing"):
-                content["preprocessing"] = preprocessing_from(used)
-            content["prompting"] = TypeAdapter(Prompting | None).validate_python(content.get("prompting"))
-            return Loaded(modules=modules, tensors=tensors, class_counts=class_counts, summary=summary, **content)
-        case "Previewed":
-            survey = LengthSurvey(**fields) if (fields := content.pop("survey", None)) else None
-            return Previewed(summary_from(content.pop("summary")), survey=survey, **content)
-        case "ProgressMade":
-            return ProgressMade(**content)
-        case "Trained":
-            return Trained(**content)
-        case "Evaluated":
-            outcomes, missed = (tuple(content.pop(name, ())) for name in ("outcomes", "missed_classes"))
-            sums = {name: tuple(values) for name, values in content.pop("sums", {}).items()}
-            content |= {name: tuple(content.get(name, ())) for name in ("losses", "right_answers")}
-            content["retention"] = Retention.from_json(fields) if (fields := content.get("retention")) else None
-            return Evaluated(outcomes=outcomes, missed_classes=missed, sums=sums, **content)
-        case "Collected":
-            return Collected(**content)
-        case "DryRunDone":
-            return DryRunDone(**content)
-        case "Failed":
-            return Failed(**content)
-        case other:
-            raise InvalidRequest(f"trainer: unknown answer {other!r}")
+@cache
+def _validator_of(kind: type) -> TypeAdapter[Any]:
+    return TypeAdapter(kind)

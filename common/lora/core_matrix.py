@@ -33,9 +33,8 @@ from raflora.common.modes import TrainedParts
 from raflora.common.system.threads import single_threaded_blas
 
 MIN_STRENGTH = 1e-4  # the minimum strength of a direction
-_MIN_COLUMN_NORM = np.float32(
-    1e-6
-)  # below this norm, client and server could disagree on the direction of a lora_B column
+# Below this norm, client and server could disagree on the direction of a lora_B column.
+_MIN_COLUMN_NORM = np.float32(1e-6)
 
 
 def core_spec(spec: AdapterSpec, rank: int) -> AdapterSpec:

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from raflora.common.reports.data_summary import WITHHELD, DataSummary
+from raflora.common.text.formatting import some_and_count
 
 _SHOWN = 5  # names in a sentence
 _MOSTLY = 0.5
@@ -74,7 +75,7 @@ def _column_sums(rows: Sequence[tuple[int, ...]]) -> tuple[int, ...]:
 
 
 def _listed(names: Sequence[str]) -> str:
-    return ", ".join(names[:_SHOWN]) + (f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else "")
+    return some_and_count(names, _SHOWN)
 
 
 def _class_findings(sites: Sequence[SiteData], names: Sequence[str]) -> Iterator[str]:

@@ -9,7 +9,6 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from typing import Any
 
 from raflora.common.errors import InvalidRequest
 
@@ -35,7 +34,6 @@ _MAX_PARTS_CHARACTERS = 64
 _OPTIONS = {"do_image_splitting", "image_seq_len", "max_pixels", "min_pixels", "size", "max_image_size"}
 _EDGES = {"shortest_edge", "longest_edge"}
 _MAX_OPTIONS_CHARACTERS = 256
-_OPTIONAL = {"processor_options": "", "enable_thinking": False, "has_options": False, "prompt_parts": ""}
 _DATE = re.compile(r"([0-9]{2} \w{3,9} [0-9]{4})?")
 
 
@@ -95,12 +93,9 @@ def with_system_message(message: str, text: str) -> str:
     return text if not message or f"{text}\n\n".startswith(f"{message}\n\n") else f"{message}\n\n{text}"
 
 
-def preprocessing_from(source: Any) -> Preprocessing:
-    """Build the record from a mapping or a protobuf message with its fields."""
-    if isinstance(source, Mapping):
-        source = {**_OPTIONAL, **source}
-    read = source.__getitem__ if isinstance(source, Mapping) else lambda name: getattr(source, name)
-    values = {field.name: read(field.name) for field in fields(Preprocessing)}
+def preprocessing_from(message: object) -> Preprocessing:
+    """Build the record from a protobuf message with its fields."""
+    values = {field.name: getattr(message, field.name) for field in fields(Preprocessing)}
     return Preprocessing(**{**values, "image_range": tuple(values["image_range"])})
 
 

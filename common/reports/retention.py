@@ -1,8 +1,6 @@
 """Retention: how many of its base model's right answers to the built-in general questions a chat model keeps. Pure."""
 
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Self
 
 from raflora.common.errors import InvalidRequest
 
@@ -43,11 +41,6 @@ class Retention:
         """Whether too many answers are lost, in one skill or in all together."""
         pairs = [*zip(self.base, self.kept, strict=True), (sum(self.base), sum(self.kept))]
         return any(base - kept >= max(_CLEAR_COUNT, _CLEAR_SHARE * base) for base, kept in pairs)
-
-    @classmethod
-    def from_json(cls, fields: Mapping[str, Sequence[int]]) -> Self:
-        """Read what `dataclasses.asdict` has written."""
-        return cls(tuple(fields["base"]), tuple(fields["kept"]))
 
     def sentences(self, subject: str) -> tuple[str, ...]:
         """Say what a model keeps, and warn of a clear loss."""

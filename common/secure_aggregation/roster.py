@@ -21,9 +21,8 @@ _ROSTER_BYTES = 4_000_000
 _MEMBER_BYTES = 1500  # name, keys, signature and a certificate issued by raFLoRA
 _SEGMENT_BYTES = 45  # one share of a segment's secret
 _NAME_BYTES = 200  # a member's name and numeric fields, excluding its keys
-_MAX_ORGANIZATION_WEIGHT = (
-    2 / 3
-)  # the largest weight of one organization in a sum after dropouts; only the rest hides its update
+# The largest weight of one organization in a sum after dropouts; only the rest hides its update.
+_MAX_ORGANIZATION_WEIGHT = 2 / 3
 
 
 class MaskedStep(StrEnum):

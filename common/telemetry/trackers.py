@@ -78,11 +78,9 @@ class Sink(Protocol):
 
     def log(self, step: int, values: Mapping[str, float]) -> None:
         """Log the metrics of one step."""
-        ...
 
     def close(self) -> None:
         """Flush buffered metrics and finish the run."""
-        ...
 
 
 def destinations(config: TrackingConfig) -> tuple[str, ...]:

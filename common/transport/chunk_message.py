@@ -7,6 +7,7 @@ form (unknown fields, several fields, non-canonical lengths) are left to protobu
 
 from dataclasses import dataclass, field
 from io import BufferedIOBase, BytesIO, RawIOBase
+from typing import Any
 
 from raflora.common.transport import byte_planes
 
@@ -26,11 +27,6 @@ class Chunk:
     def __len__(self) -> int:
         """Return the size of the data on the wire."""
         return len(self.data)
-
-    @classmethod
-    def of_fields(cls, data: bytes, planes: bytes) -> "Chunk":
-        """Create a chunk from the fields of a parsed message. If both are set, `planes` takes precedence."""
-        return cls(planes, is_planes=True) if planes else cls(data)
 
     def plain(self) -> bytes | memoryview:
         """Return the raw bytes. Decoding planes is slow, so call this in a thread. Raises byte_planes.BadPlanes."""
@@ -57,6 +53,14 @@ def read_chunk(file: RawIOBase | BufferedIOBase, size_bytes: int) -> Chunk:
             return Chunk(bytes(view[len(head) : len(head) + found_bytes]))
     message = buffer.getvalue()
     return Chunk(memoryview(message)[len(head) :], message=message)
+
+
+def parse_chunk(message_type: Any, message: bytes) -> Chunk:
+    """Return the chunk in a serialized message, whose `planes` take precedence. Raises DecodeError."""
+    if (chunk := chunk_in(message)) is not None:
+        return chunk
+    parsed = message_type.FromString(message)
+    return Chunk(parsed.planes, is_planes=True) if parsed.planes else Chunk(parsed.data)
 
 
 def chunk_in(message: bytes) -> Chunk | None:

@@ -1,9 +1,8 @@
 """One-sentence explanations for users: what the federation is waiting for, and why there is no best adapter."""
 
-from collections.abc import Sequence
-
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.text.durations import approximate_duration
+from raflora.common.text.formatting import some_and_count
 from raflora.coordinator.federation.requests import DIVERGED
 from raflora.coordinator.federation.rounds import Kind, OpenRound
 from raflora.coordinator.federation.scores import reason_not_counted
@@ -115,12 +114,14 @@ def _between_rounds(state: State, now: float) -> str:
     needed = state.known_rules.min_clients
     if is_waiting_for_members(state):
         left = approximate_duration(max(0.0, state.rejoin_until - now))
-        return f"waiting up to {left} for {_named(state.missing_members)} from the last round; {here} are active"
+        return (
+            f"waiting up to {left} for {some_and_count(state.missing_members)} from the last round; {here} are active"
+        )
     invited = missing_invited(state)
     if is_waiting_for_invited(state) and state.invited is not None:
         left = approximate_duration(max(0.0, (state.invited.until or now) - now))
         return (
-            f"round 1 waits up to {left} for invited sites: {_named(invited)}; {here} are active, and "
+            f"round 1 waits up to {left} for invited sites: {some_and_count(invited)}; {here} are active, and "
             "`raflora resume` starts without the others"
         )
     evaluators = len(state.active_clients) - here
@@ -128,7 +129,7 @@ def _between_rounds(state: State, now: float) -> str:
     beside = f", not counting {evaluators} {noun}" if evaluators else ""
     abandoned = f"; round {state.round + 1} was abandoned: {state.last_abandoned}" if state.last_abandoned else ""
     return f"waiting for clients: {here} of {needed} are active{beside}{abandoned}" + (
-        f"; invited but not joined: {_named(invited)}" if invited else ""
+        f"; invited but not joined: {some_and_count(invited)}" if invited else ""
     )
 
 
@@ -147,7 +148,9 @@ def _in_exchange(state: State, opened: OpenRound, now: float) -> str:
 
 def _in_audit(state: State, opened: OpenRound, now: float) -> str:
     missing = [a.client_id for a in opened.assignments if not a.is_done and not a.is_failed]
-    waiting = f"; waiting for the workers of {_named(missing)}, which their sites start again if they have exited"
+    waiting = (
+        f"; waiting for the workers of {some_and_count(missing)}, which their sites start again if they have exited"
+    )
     return (
         f"testing round {state.adapter_round} for leakage: {opened.tally.done} of {len(opened.assignments)} sites, at "
         f"most {approximate_duration(max(0.0, opened.deadline_at - now))} more{waiting * bool(missing)}"
@@ -156,11 +159,7 @@ def _in_audit(state: State, opened: OpenRound, now: float) -> str:
 
 def _waiting_for(state: State, opened: OpenRound) -> str:
     missing = [a.client_id for a in awaited(state, opened)]
-    return f"; waiting for {_named(missing)}" if missing else ""
-
-
-def _named(names: Sequence[str]) -> str:
-    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+    return f"; waiting for {some_and_count(missing)}" if missing else ""
 
 
 def _in_round(state: State, opened: OpenRound, now: float) -> str:

@@ -142,17 +142,9 @@ class Assignment:
     @property
     def is_done(self) -> bool:
         """Whether the result of the current step is durable."""
-        match self.step:
-            case MaskedStep.WORK:
-                return self.update is not None or self.evaluation is not None or bool(self.keys)
-            case MaskedStep.SHARE:
-                return bool(self.shares)
-            case MaskedStep.MASK:
-                return self.update is not None
-            case MaskedStep.CONFIRM:
-                return bool(self.confirmation)
-            case MaskedStep.OPEN:
-                return bool(self.opening)
+        if self.step is MaskedStep.WORK:
+            return self.update is not None or self.evaluation is not None or bool(self.keys)
+        return self.update is not None if self.step is MaskedStep.MASK else bool(self.answer_to(self.step))
 
     def asked_for(self, step: MaskedStep) -> "Assignment":
         """Advance the assignment to `step`. If it did not complete the current step, fail it and drop that answer."""

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from math import fsum, isclose, isfinite, isnan, nan
 
 from raflora.common.reports.knowledge import Knowledge
+from raflora.common.text.formatting import first_few
 from raflora.coordinator.federation.rounds import Best, Evaluation, Pooled, RoundRecord
 from raflora.coordinator.federation.rules import StoppingRules
 from raflora.coordinator.federation.state import State
@@ -220,7 +221,7 @@ def reason_not_counted(record: RoundRecord, stopping: StoppingRules) -> str:
     if not counting:
         return "evaluation.source is federated, but only evaluators took part"
     names = sorted(_most_reported_names(counting))
-    reported = ", ".join(names[:_SHOWN]) + (", ..." if len(names) > _SHOWN else "")
+    reported = first_few(names, _SHOWN)
     return f"evaluation.metric {stopping.metric!r} was not among {reported or '(no metric at all)'}"
 
 

@@ -3,7 +3,7 @@
 This module knows no file format. `raflora coordinator` reads the PEFT folder (cli/setup/initial_adapter.py).
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 from typing import TypeAlias
@@ -18,6 +18,7 @@ from raflora.common.lora.target_range import in_standard_units
 from raflora.common.modes import TrainedParts
 from raflora.common.system.threads import single_threaded_blas
 from raflora.common.tasks import Target, task_spec
+from raflora.common.text.formatting import some_and_count
 from raflora.coordinator.aggregation.low_rank import product_singular_values, truncate_product
 from raflora.coordinator.aggregation.stacking import canonical
 from raflora.coordinator.config import CoordinatorConfig
@@ -25,7 +26,6 @@ from raflora.coordinator.global_adapter.merging import AdapterDiverged, check_sl
 from raflora.coordinator.manifest import Manifest, WarmStart
 
 MAX_CORE_LOSS = 0.01  # of the energy; an adapter that was not trained in the cores' fixed bases loses nearly all
-_SHOWN = 3  # names in a message
 
 
 @dataclass(frozen=True)
@@ -128,7 +128,7 @@ def _check_layers(given: GivenAdapter, manifest: Manifest) -> None:
     shapes = {module.name: (module.out_features, module.in_features) for module in manifest.spec.modules}
     if missing := given.factors.modules.keys() - shapes.keys():
         raise ConfigError(
-            f"{given.name}: adapts {_listed(missing)}, which this federation does not; add them to "
+            f"{given.name}: adapts {some_and_count(sorted(missing))}, which this federation does not; add them to "
             f"adapter.target_modules, or check that the adapter is for {manifest.model.base_model!r} and for this task"
         )
     for name, factors in given.factors.modules.items():
@@ -139,7 +139,8 @@ def _check_layers(given: GivenAdapter, manifest: Manifest) -> None:
             )
     if missing := given.factors.tensors.keys() - {tensor.name for tensor in manifest.spec.tensors}:
         raise ConfigError(
-            f"{given.name}: holds the trained tensors {_listed(missing)}; add their modules to adapter.modules_to_save"
+            f"{given.name}: holds the trained tensors {some_and_count(sorted(missing))}; add their modules to "
+            "adapter.modules_to_save"
         )
 
 
@@ -152,7 +153,7 @@ def _head(given: GivenAdapter, manifest: Manifest) -> tuple[dict[str, Array], tu
     if layer is not None and (weight := tensors.get(f"{layer.name}.weight")) is not None:
         known = given.labels or labels[: len(weight)]
         if len(known) != len(weight) or not set(known) & set(labels):
-            named = f" ({_listed(given.labels)})" if given.labels else ""
+            named = f" ({some_and_count(sorted(given.labels))})" if given.labels else ""
             raise ConfigError(
                 f"{given.name}: its head has {len(weight)} classes{named}, which are not among the federation's "
                 f"{len(labels)}; list the adapter's classes first, followed by any new ones"
@@ -184,9 +185,8 @@ def _cores(given: GivenAdapter, manifest: Manifest) -> tuple[dict[str, Array], f
             fixed = directions(module, rank)
             cores[name_of_core(module.name)] = (fixed.lora_B.T @ factors.lora_B) @ (factors.lora_A @ fixed.lora_A.T)
     scaling = np.float32(manifest.scaling(rank))
-    return {name: np.asarray(core / scaling, np.float32) for name, core in cores.items()}, sum(
-        map(_square, cores.values())
-    )
+    energy = sum(map(_square, cores.values()))
+    return {name: np.asarray(core / scaling, np.float32) for name, core in cores.items()}, energy
 
 
 def _truncated(factors: Factors, usual: Factors) -> Factors:
@@ -202,8 +202,3 @@ def _doubles(factors: Factors) -> tuple[np.typing.NDArray[np.float64], np.typing
 
 def _square(values: np.typing.NDArray[np.floating]) -> float:
     return float(np.sum(np.square(values, dtype=np.float64)))
-
-
-def _listed(names: Iterable[str]) -> str:
-    found: Sequence[str] = sorted(names)
-    return ", ".join(found[:_SHOWN]) + (f" and {len(found) - _SHOWN} more" if len(found) > _SHOWN else "")

@@ -28,11 +28,9 @@ class ExpectedUpdates(Protocol):
 
     def check_size(self, assignment: Assignment, size_bytes: int) -> None:
         """Raise WrongRank or WrongSize if no valid update for this task has the announced size."""
-        ...
 
     async def inspect(self, path: Path, request: SubmitUpdate, assignment: Assignment) -> int:
         """Validate the file and return its size. Raises AdapterMismatch or a subclass if it cannot be aggregated."""
-        ...
 
 
 def expected_updates(context: CoordinatorContext, ledger: UploadLedger, inspectors: Inspectors) -> ExpectedUpdates:
@@ -166,7 +164,7 @@ class ChangeUploads(UnmaskedUpdates):
         await self._inspectors.inspect(Inspection(path, manifest.update_layout(rank), whose, is_change=True))
         if self._bounds(rank):
             previous = await context.path_of(context.engine.state.start_digest)
-            with context.blobs.temporary_files(1) as (update,):
+            with context.blobs.temporary_file() as update:
                 await context.on_disk(write_update, manifest, previous, path, rank, update)
                 await super().inspect(update, request, assignment)
         return manifest.update_bytes(rank)

@@ -11,7 +11,7 @@ from typing import TypeVar
 import structlog
 
 from raflora.common.errors import RafloraError
-from raflora.common.text.formatting import plain
+from raflora.common.text.formatting import plain, some_and_count
 from raflora.coordinator.federation.state import Membership, Phase, State
 from raflora.coordinator.federation.transitions.members import member
 
@@ -117,5 +117,4 @@ def _remember(known: dict[str, T], name: str, what: T) -> None:
 
 
 def _listed(what: str, names: list[str]) -> str:
-    more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
-    return f"; {what}: {', '.join(names[:_SHOWN])}{more}" if names else ""
+    return f"; {what}: {some_and_count(names, _SHOWN)}" if names else ""

@@ -17,12 +17,11 @@ from raflora.common.reports.preprocessing import (
     prevailing,
     settings_by_site,
 )
-from raflora.common.text.formatting import plain
+from raflora.common.text.formatting import plain, some_and_count
 from raflora.coordinator.federation.state import State
 
 _MAX_KINDS = 8  # preprocessor kinds accepted per client; three exist
 _MAX_CHARACTERS = 64  # per kind name or digest
-_SHOWN = 3  # client IDs listed in a message
 _ADVICE = "every site needs the files that come with the base model's weights"
 
 
@@ -45,7 +44,7 @@ class PreprocessingDigests:
             odd = sorted(client for client, digest in by_client.items() if digest != usual)
             if odd:
                 same = sorted(client for client, digest in by_client.items() if digest == usual)
-                yield f"the {kind} of {_names(odd)} differs from that of {_names(same)}: {_ADVICE}"
+                yield f"the {kind} of {some_and_count(odd)} differs from that of {some_and_count(same)}: {_ADVICE}"
 
     def warnings_to(self, client_id: str, members: Collection[str]) -> Iterator[str]:
         """Yield warnings for a client about the members that it differs from, unless it is in the majority."""
@@ -54,7 +53,7 @@ class PreprocessingDigests:
             others = sorted(client for client, digest in by_client.items() if digest != own)
             count = Counter(by_client.values())
             if own is not None and others and (own != usual or count[own] * 2 <= len(by_client)):
-                yield f"this site's {kind} differs from that of {_names(others)}: {_ADVICE}"
+                yield f"this site's {kind} differs from that of {some_and_count(list(others))}: {_ADVICE}"
 
     def _kinds(self, members: Collection[str]) -> Iterator[tuple[str, str, Mapping[str, str]]]:
         """Yield each kind with its most common digest (the earliest on a tie) and the digests of all members."""
@@ -71,8 +70,12 @@ def differing_settings(state: State, client_id: str = "") -> Iterator[str]:
         if client_id and client_id not in values:
             continue
         own = values[client_id] if client_id else Counter(values.values()).most_common(1)[0][0]
-        same = "this site" if client_id else _names(sorted(name for name, value in values.items() if value == own))
-        others = _names(sorted(name for name, value in values.items() if value != own))
+        same = (
+            "this site"
+            if client_id
+            else some_and_count(sorted(name for name, value in values.items() if value == own))
+        )
+        others = some_and_count(sorted(name for name, value in values.items() if value != own))
         yield f"{setting} differs between {same} and {others}: an export records one value, so agree on it"
 
 
@@ -93,8 +96,3 @@ def trained_preprocessing(state: State, *, prefers_chat: bool = False) -> tuple[
     if prefers_chat and {PROMPT_FORMAT, UNREPORTED, CHANGED}.intersection(differs):
         differs.append(CHAT_DEFAULT)
     return prevailing(weighted), tuple(differs)
-
-
-def _names(clients: Collection[str]) -> str:
-    more = len(clients) - _SHOWN
-    return ", ".join(list(clients)[:_SHOWN]) + (f" and {more} more" if more > 0 else "")

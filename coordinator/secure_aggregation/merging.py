@@ -19,9 +19,8 @@ from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.secure_aggregation.roster import arrived_of, roster_of, sharers_of, shares_of
 from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
 
-_CLIPPING_WARNING_FRACTION = (
-    1e-3  # clipping a larger fraction of a round's changes is not explained by rare optimizer steps
-)
+# Clipping a larger fraction of a round's changes is not explained by rare optimizer steps.
+_CLIPPING_WARNING_FRACTION = 1e-3
 
 log = structlog.get_logger()
 

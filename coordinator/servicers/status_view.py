@@ -219,14 +219,7 @@ def _best(best: Best, state: State) -> pb.BestAdapter:
 
 def forecast_of(service: CoordinatorService) -> pb.CollapseForecast:
     """Return the rank collapse forecast: what rank-agnostic averaging would do with these clients."""
-    forecast = service.forecast()
-    return pb.CollapseForecast(
-        smallest_rank=forecast.smallest_rank,
-        largest_rank=forecast.largest_rank,
-        factor=forecast.factor,
-        half_life_rounds=forecast.half_life_rounds,
-        sentence=forecast.sentence,
-    )
+    return pb.CollapseForecast(**asdict(service.forecast()))
 
 
 def rounds_of(state: State, manifest: Manifest, records: Sequence[RoundRecord]) -> list[pb.RoundSummary]:
@@ -325,11 +318,7 @@ def _round(state: State, manifest: Manifest, record: RoundRecord) -> pb.RoundSum
         discarded=record.is_discarded,
         partitions=[
             pb.RankPartition(
-                low=p.low,
-                high=p.high,
-                energy_share=p.energy_share,
-                contributors=p.contributors,
-                effective_contributors=p.effective_contributors,
+                **vars(p),
                 rounds_uncovered=uncovered.get((p.low, p.high), 0),
                 owners=min(p.contributors, sum(c.rank >= p.high for c in record.contributions)),
             )

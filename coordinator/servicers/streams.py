@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Generator
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ import grpc.aio
 from raflora.common.errors import InvalidRequest
 from raflora.common.transport import byte_planes
 from raflora.common.transport.byte_planes import BadPlanes
-from raflora.common.transport.chunk_message import Chunk, chunk_in, message_of, read_chunk
+from raflora.common.transport.chunk_message import Chunk, message_of, parse_chunk, read_chunk
 from raflora.common.transport.transfer import CHUNK_BYTES, chunks_of, pieces_of
 from raflora.coordinator.service import Counters
 from raflora.v1 import federation_pb2 as pb
@@ -22,6 +23,7 @@ from raflora.v1 import federation_pb2_grpc
 FEW_DOWNLOADS = 4  # up to this many concurrent downloads use large chunks, which are faster; a stream buffers three
 LARGE_CHUNK_BYTES = 2 << 20  # well under gRPC's 4 MiB message limit
 _SERVICE = pb.DESCRIPTOR.services_by_name["FederationService"].full_name
+upload_chunk_of = partial(parse_chunk, pb.UploadAdapterRequest)
 
 
 def add_to_server(servicer: federation_pb2_grpc.FederationServiceServicer, server: grpc.aio.Server) -> None:
@@ -39,15 +41,6 @@ def add_to_server(servicer: federation_pb2_grpc.FederationServiceServicer, serve
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(_SERVICE, handlers),))
     federation_pb2_grpc.add_FederationServiceServicer_to_server(servicer, server)
     server.add_registered_method_handlers(_SERVICE, handlers)
-
-
-def upload_chunk_of(message: bytes) -> Chunk:
-    """Return the chunk in a serialized UploadAdapterRequest. Raises DecodeError if the message is malformed."""
-    chunk = chunk_in(message)
-    if chunk is None:
-        parsed = pb.UploadAdapterRequest.FromString(message)
-        chunk = Chunk.of_fields(parsed.data, parsed.planes)
-    return chunk
 
 
 async def data_of(

@@ -14,6 +14,7 @@ import json
 import os
 import shutil
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from uuid import uuid4
@@ -33,7 +34,7 @@ from raflora.coordinator.stores.leader_lock import folder_of
 from raflora.coordinator.stores.object_store.bucket import Bucket
 from raflora.coordinator.stores.object_store.cached import fetch
 from raflora.coordinator.stores.object_store.owner import Owner, claim_state_folder
-from raflora.coordinator.stores.replay import replay
+from raflora.coordinator.stores.replay import Replayed, replay
 
 MANIFEST_FILE = "backup.json"
 JOURNAL_FILE = "journal.sqlite"
@@ -178,10 +179,8 @@ def _copy_state(source: BackupSource, destination: Path, on_progress: Progress) 
     done = 0
     for digest in wanted:
         target = destination / "blobs" / digest[:2] / digest
-        if not target.exists() and source.bucket is not None and not blobs.is_here(digest):
-            _fetch(source.bucket, digest, target)
-        elif not target.exists():  # an earlier attempt may have copied it
-            _copy(_open(blobs, digest), target)
+        if not target.exists():  # an earlier attempt may have copied it
+            _copy_blob(digest, blobs, source.bucket, target)
         if digest_of_file(target) != digest:
             raise CorruptStore(f"blob {digest}: its bytes changed on disk, so it cannot be backed up")
         done += target.stat().st_size
@@ -215,22 +214,18 @@ def _copy_journal(source: BackupSource, destination: Path) -> tuple[State, int]:
             _copy(head, head_file(copy, source.federation))
         with named_failures(copy):
             copy_file(where, copy, LOCK_SECONDS)
-    state, sequence = _replayed(copy, source.federation)
+    with closing(SqlJournal(f"sqlite:///{copy}")) as journal:
+        state, sequence, _ = _verified_replay(journal, source.federation)
     if not state.manifest_digest:
         raise ConfigError(f"{where}: federation {source.federation!r} is not initialized; nothing to back up")
     _sync_file(copy)
     return state, sequence
 
 
-def _replayed(journal_file: Path, federation: str) -> tuple[State, int]:
-    journal = SqlJournal(f"sqlite:///{journal_file}")
-    try:
-        for _ in journal.read(federation):
-            pass  # verify every entry: a replay from a snapshot would skip the older ones
-        state, sequence, _ = replay(federation, journal)
-        return state, sequence
-    finally:
-        journal.close()
+def _verified_replay(journal: SqlJournal, federation: str) -> Replayed:
+    for _ in journal.read(federation):
+        pass  # verify every entry: a replay from a snapshot would skip the older ones
+    return replay(federation, journal)
 
 
 def _older_adapters(state: State, keep_rounds: int, blobs: FileBlobs) -> list[str]:
@@ -257,17 +252,13 @@ def _size_of(blobs: FileBlobs, digest: str, required: list[str]) -> int:
         return 0
 
 
-def _open(blobs: FileBlobs, digest: str) -> Path:
+def _copy_blob(digest: str, blobs: FileBlobs, bucket: Bucket | None, target: Path) -> None:
     try:
-        return blobs.open(digest)
-    except UnknownBlob:
-        raise _Swept from None
-
-
-def _fetch(bucket: Bucket, digest: str, target: Path) -> None:
-    target.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    try:
-        fetch(bucket, digest, target)
+        if bucket is None or blobs.is_here(digest):
+            _copy(blobs.open(digest), target)
+        else:
+            target.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            fetch(bucket, digest, target)
     except UnknownBlob:
         raise _Swept from None
 
@@ -375,9 +366,7 @@ def _skip_leases(federation: str, state_dir: Path) -> None:
     """Verify the restored journal and its blobs, then append a LeasesSkipped event. Raises CorruptStore."""
     journal = SqlJournal(f"sqlite:///{state_dir / JOURNAL_FILE}")
     try:
-        for _ in journal.read(federation):
-            pass
-        state, sequence, at = replay(federation, journal)
+        state, sequence, at = _verified_replay(journal, federation)
         blobs = FileBlobs(state_dir / "blobs")
         for digest in state.required_blobs:
             blobs.verify(digest)

@@ -121,14 +121,13 @@ class FileBlobs:
         return digest
 
     @contextmanager
-    def temporary_files(self, count: int) -> Iterator[list[Path]]:
-        """Yield unused paths on the store's disk. Their files are deleted afterwards, or by `sweep` after a crash."""
-        paths = [self._root / f"{uuid4().hex}.part" for _ in range(count)]
+    def temporary_file(self) -> Iterator[Path]:
+        """Yield an unused path on the store's disk. Its file is deleted afterwards, or by `sweep` after a crash."""
+        path = self._root / f"{uuid4().hex}.part"
         try:
-            yield paths
+            yield path
         finally:
-            for path in paths:
-                path.unlink(missing_ok=True)
+            path.unlink(missing_ok=True)
 
     def is_here(self, digest: str) -> bool:
         """Return whether the blob is on the local disk, so that `open` does not have to fetch it."""

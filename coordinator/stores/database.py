@@ -311,11 +311,9 @@ def translate_server_error(error: DBAPIError, address: URL) -> RafloraError | DB
         return TooBusy(f"{why}: the server is out of resources: {_first_line(error)}")
     if state in _RETRYABLE:
         return Unavailable(f"{why}: the server aborted the transaction: {_first_line(error)}")
-    return (
-        Unavailable(f"{why}: unreachable: {_first_line(error)}")
-        if not state or state.startswith(_UNREACHABLE)
-        else error
-    )
+    if not state or state.startswith(_UNREACHABLE):
+        return Unavailable(f"{why}: unreachable: {_first_line(error)}")
+    return error
 
 
 def is_read_only(error: BaseException) -> bool:

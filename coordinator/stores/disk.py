@@ -5,6 +5,7 @@ module never writes or deletes files. One thread scans the folder at most every 
 """
 
 import os
+import shutil
 import threading
 import time
 from collections.abc import Callable
@@ -77,7 +78,7 @@ class Disk:
         self._folder = folder
         self._limits = limits
         self._clock = clock
-        self._free_bytes = free_bytes or _free_bytes
+        self._free_bytes = free_bytes or (lambda path: shutil.disk_usage(path).free)
         self._bytes_below = bytes_below or _bytes_below
         self._expanded_bytes = expanded_bytes
         self._lock = threading.Lock()
@@ -156,11 +157,6 @@ class Disk:
             self._measured_at = self._clock()
             # The scan may have missed bytes that arrived during it. Counting them twice is safer than missing them.
             self._arrived_bytes -= arrived_before
-
-
-def _free_bytes(folder: Path) -> int:
-    found = os.statvfs(folder)
-    return found.f_bavail * found.f_frsize
 
 
 def _bytes_below(folder: Path) -> int:

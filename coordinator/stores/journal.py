@@ -247,7 +247,7 @@ class SqlJournal:
         """Checkpoint the log periodically. StorageFailed is raised even though the commit held: the next may not."""
         # The first commit also checkpoints, so that a series of short-lived processes cannot grow the log forever.
         is_due = self._commits % CHECKPOINT_EVERY == 0
-        self._commits = self._commits + 1
+        self._commits += 1
         if not (is_due and self._is_file):
             return
         database = Path(str(self._address.database))

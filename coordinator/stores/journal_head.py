@@ -5,7 +5,6 @@ later commits (docs/decisions/0012). The head file is stored next to the databas
 alternately, so a torn write leaves the other slot intact. It is never ahead of the journal and holds no entry content.
 """
 
-import hashlib
 import os
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +14,7 @@ import structlog
 from raflora.common.errors import CorruptStore
 from raflora.common.system.durable import named_failures, write_durably
 from raflora.common.system.failpoints import reach
+from raflora.coordinator.stores.entry import digest_of_text
 
 _SLOT_BYTES = 512  # one sector, which is written atomically
 _SLOTS = 2
@@ -81,15 +81,11 @@ class HeadFile:
 
 def _slot(head: Head) -> bytes:
     text = f"{head.sequence} {head.checksum}"
-    return f"{text} {_digest(text)}\n".encode().ljust(_SLOT_BYTES - 1) + b"\n"
+    return f"{text} {digest_of_text(text)}\n".encode().ljust(_SLOT_BYTES - 1) + b"\n"
 
 
 def _head_in(slot: bytes) -> Head | None:
     fields = slot.decode(errors="replace").split()
-    if len(fields) != 3 or not fields[0].isdecimal() or _digest(f"{fields[0]} {fields[1]}") != fields[2]:
+    if len(fields) != 3 or not fields[0].isdecimal() or digest_of_text(f"{fields[0]} {fields[1]}") != fields[2]:
         return None
     return Head(int(fields[0]), fields[1])
-
-
-def _digest(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()

@@ -7,7 +7,6 @@ The lock works across machines if the file system supports that, as NFS 4 does. 
 import fcntl
 import os
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 from raflora.common.errors import StateInUse
@@ -32,9 +31,7 @@ class StateLock:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.release()
 
 

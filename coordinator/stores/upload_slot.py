@@ -25,9 +25,8 @@ class UploadSlot:
         self._digest = ""  # digest of the upload being streamed
         # An upload spans several calls, so keep its digest, the running hash, and the file's last fingerprint.
         self._hashed: tuple[str, RunningDigest, Fingerprint] = ("", RunningDigest(), ())
-        self._completed: tuple[Path, Fingerprint] | None = (
-            None  # the last verified file and its fingerprint at that time
-        )
+        # The last verified file and its fingerprint at that time.
+        self._completed: tuple[Path, Fingerprint] | None = None
         self._streams = streams
         self._disk = disk
 

@@ -7,7 +7,6 @@ A client has at most one file of each kind. A newly announced or completed uploa
 cannot fill the disk. This module knows nothing of rounds or leases, and never opens a complete file for writing.
 """
 
-import hashlib
 import os
 import re
 import threading
@@ -23,6 +22,7 @@ from raflora.common.system.failpoints import reach
 from raflora.common.transport.transfer import ExpectedBlob, PartFile, check_digest
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.disk import Disk
+from raflora.coordinator.stores.entry import digest_of_text
 from raflora.coordinator.stores.upload_slot import UploadSlot, remove, remove_if_empty
 
 _FILE_NAME = re.compile(r"(?P<digest>[0-9a-f]{64})(\.(?P<size_bytes>[0-9]{1,18})\.part)?")
@@ -254,7 +254,7 @@ class UploadSpool:
 
         A round may open after `client_ids` was computed, so clients for which `expects` is true keep their uploads.
         """
-        known, ended = ({_folder_name(client_id) for client_id in ids} for ids in (client_ids, gone))
+        known, ended = ({digest_of_text(client_id) for client_id in ids} for ids in (client_ids, gone))
         for folder in self._root.iterdir():
             if folder.name not in known - ended:
                 slot = self._slot_named(folder.name)
@@ -263,7 +263,7 @@ class UploadSpool:
                         slot.forget_all()
 
     def _slot_of(self, client_id: str) -> UploadSlot:
-        return self._slot_named(_folder_name(client_id), client_id)
+        return self._slot_named(digest_of_text(client_id), client_id)
 
     def _slot_named(self, name: str, client_id: str = "") -> UploadSlot:
         with self._lock:
@@ -271,11 +271,6 @@ class UploadSpool:
                 self._slots[name] = UploadSlot(self._root / name, self._streams, self._disk)
             self._slots[name].client_id = client_id or self._slots[name].client_id
             return self._slots[name]
-
-
-def _folder_name(client_id: str) -> str:
-    # A client ID is untrusted input and must not determine a path.
-    return hashlib.sha256(client_id.encode()).hexdigest()
 
 
 def _expected(client_id: str, digest: str, size_bytes: int) -> ExpectedBlob:

@@ -8,6 +8,7 @@ from math import inf
 from typing import Any, TypeVar
 
 from raflora.common.errors import RafloraError, UnknownTask
+from raflora.common.system.background import in_background
 from raflora.worker.agent.messages import Progress, Task
 from raflora.worker.agent.transport.client import CoordinatorClient
 from raflora.worker.agent.transport.retry import Clock, Retrier, is_transient
@@ -105,16 +106,11 @@ class Lease:
 
     async def _until_next_beat(self) -> None:
         pause_seconds = heartbeat_pause_seconds(self._heartbeat_seconds, self._clock.chance())
-        waiting = (
-            asyncio.ensure_future(self._clock.sleep(pause_seconds)),
-            asyncio.ensure_future(self._activity_changed.wait()),
-        )
-        try:
-            await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for future in waiting:
-                future.cancel()
-            await asyncio.gather(*waiting, return_exceptions=True)
+        async with (
+            in_background(self._clock.sleep(pause_seconds)) as paused,
+            in_background(self._activity_changed.wait()) as changed,
+        ):
+            await asyncio.wait((paused, changed), return_when=asyncio.FIRST_COMPLETED)
 
 
 @asynccontextmanager
@@ -130,12 +126,8 @@ async def keep_alive(client: CoordinatorClient, clock: Clock, heartbeat_seconds:
                 await client.heartbeat(0, Progress("loading"))
             await clock.sleep(heartbeat_pause_seconds(heartbeat_seconds, clock.chance()))
 
-    beating = asyncio.create_task(beat())
-    try:
+    async with in_background(beat()):
         yield
-    finally:
-        beating.cancel()
-        await asyncio.gather(beating, return_exceptions=True)
 
 
 def heartbeat_pause_seconds(heartbeat_seconds: float, chance: float) -> float:

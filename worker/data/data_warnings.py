@@ -9,6 +9,7 @@ from pathlib import Path
 
 import structlog
 
+from raflora.common.text.formatting import first_few
 from raflora.worker.readers.rows import Row
 
 OWN_LIMIT = "data.max_length"
@@ -69,7 +70,7 @@ def warn_missing_classes(found: Collection[str], known: Sequence[str], *, is_tra
     if missing := [name for name in known if name not in found]:
         log.warning(
             f"classes without a {'training' if is_training else 'test'} record",
-            classes=", ".join(missing[:_SHOWN]) + (", ..." if len(missing) > _SHOWN else ""),
+            classes=first_few(missing, _SHOWN),
             missing=len(missing),
             of=len(known),
             why="this site does not train on them" if is_training else "this site's evaluation does not cover them",

@@ -22,9 +22,8 @@ from raflora.worker.readers.rows import DataError, Row
 Fingerprint: TypeAlias = Hashable | None
 SplitMask: TypeAlias = NDArray[np.bool_]  # [rows], whether a record is in the test split
 FingerprintT = TypeVar("FingerprintT", bound=Hashable)
-Fingerprinter: TypeAlias = Callable[
-    [Sequence[Row]], Sequence[Fingerprint]
-]  # fingerprints the model input of each record
+# Fingerprints the model input of each record.
+Fingerprinter: TypeAlias = Callable[[Sequence[Row]], Sequence[Fingerprint]]
 
 _INVISIBLE = dict.fromkeys(map(ord, "\u00ad\u200b\u200c\u200d\u200e\u200f\u2060\ufeff"))
 _MOST_ANSWERS = 16  # per question; a prompt with more answers is treated as a shared instruction

@@ -103,7 +103,6 @@ class ExamplePreparer(Protocol):
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         """Return at least one example for the records. Raises DataError for the first unusable record."""
-        ...
 
 
 class ExampleStore(Protocol):
@@ -113,11 +112,9 @@ class ExampleStore(Protocol):
 
     def keep(self, examples: Iterable[Example], *, is_training: bool) -> Sequence[Example]:
         """Write a split's examples as they arrive, and return a view of them."""
-        ...
 
     def note_once(self, use: Use, note: Callable[[], None]) -> None:
         """Call `note`, which notes this use of the stored records, unless that has been done."""
-        ...
 
 
 @runtime_checkable
@@ -133,7 +130,6 @@ class SupportsFingerprints(Protocol):
 
     def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
         """Return a fingerprint of each record's model input, or None for a record that has none."""
-        ...
 
 
 @runtime_checkable
@@ -142,7 +138,6 @@ class DescribesPreprocessing(Protocol):
 
     def preprocessing(self) -> Preprocessing:
         """Return how the records that were prepared so far became model input."""
-        ...
 
 
 @runtime_checkable
@@ -151,7 +146,6 @@ class DescribesPrompts(Protocol):
 
     def prompt_defaults(self) -> PromptDefaults:
         """Return what the records that were prepared so far have in common."""
-        ...
 
 
 @dataclass(frozen=True)

@@ -90,12 +90,9 @@ def key_of(settings: object, files: Iterable[Path]) -> str:
 @contextmanager
 def preparing_alone(state_dir: Path) -> Iterator[None]:
     """Let one process of a group prepare while the others wait. The agent limits the time of a load."""
-    descriptor = os.open(state_dir / PREPARED_LOCK, os.O_RDWR | os.O_CREAT, 0o600)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+    with open(os.open(state_dir / PREPARED_LOCK, os.O_RDWR | os.O_CREAT, 0o600), "rb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
         yield
-    finally:
-        os.close(descriptor)
 
 
 class PreparedCopy:

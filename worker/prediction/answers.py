@@ -121,12 +121,8 @@ class AnswerRecords:
                 return asked, False
         is_choice = not is_null(values.get(config.choices_column)) and not is_null(values.get(config.answer_column))
         is_open = kind == PROMPT_RESPONSE and is_null(values.get(config.response_column)) and not is_choice
-        record = read_with_defaults(
-            replace(row, values={**values, config.response_column: _OPEN}) if is_open else row,
-            config,
-            kind,
-            self.defaults,
-        )
+        answered = replace(row, values={**values, config.response_column: _OPEN}) if is_open else row
+        record = read_with_defaults(answered, config, kind, self.defaults)
         return (Instruction(record.text, _OPEN), False) if isinstance(record, PlainText) else (record, not is_open)
 
 

@@ -12,7 +12,6 @@ import torch
 from numpy.typing import NDArray
 from peft import PeftModel
 from safetensors import SafetensorError
-from transformers import AutoConfig
 
 from raflora.common.errors import AdapterMismatch
 from raflora.common.tasks import Target, task_spec
@@ -81,17 +80,6 @@ def verified_folder(exported: ExportedModel) -> Path:
 def _scratch() -> TemporaryDirectory[str]:
     """Return a folder that lasts until the process exits."""
     return TemporaryDirectory()
-
-
-def labels_of(exported: ExportedModel, folder: Path) -> tuple[str, ...]:
-    """Return the federation's labels, or else those of the checkpoint. Raises ModelError."""
-    if exported.labels or not task_spec(exported.task).has_head:
-        return exported.labels
-    try:
-        found = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False).id2label
-    except (OSError, ValueError, KeyError) as error:
-        raise ModelError(f"{folder}: its config.json cannot be used: {error}") from None
-    return tuple(str(found[number]) for number in sorted(found))
 
 
 def load_for_inference(exported: ExportedModel, folder: Path, *, is_switchable: bool = False) -> InferenceModel:

@@ -30,7 +30,6 @@ from raflora.worker.prediction.compared import ComparedRecord
 from raflora.worker.prediction.model import (
     ExportedModel,
     InferenceModel,
-    labels_of,
     load_for_inference,
     verified_folder,
 )
@@ -47,6 +46,7 @@ from raflora.worker.prediction.texts import TextRecords, TextWriter
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions
+from raflora.worker.trainer.model.base_model import checkpoint_labels
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.registry import task_named
@@ -84,7 +84,7 @@ class Inference:
         self._batch_size = batch_size
         self._max_new_tokens = max_new_tokens
         self._folder = verified_folder(exported)
-        self.labels = labels_of(exported, self._folder)
+        self.labels = exported.labels or (checkpoint_labels(self._folder) if self.spec.has_head else ())
 
     @property
     def notes(self) -> Sequence[str]:
@@ -197,11 +197,8 @@ class Inference:
 
         records: Any = self.records
         model = load_for_inference(self._exported, self._folder, is_switchable=True)
-        return (
-            model,
-            records,
-            decoding_options(model, records.tokens, self._max_new_tokens, usual=records.defaults.max_new_tokens),
-        )
+        options = decoding_options(model, records.tokens, self._max_new_tokens, usual=records.defaults.max_new_tokens)
+        return model, records, options
 
     def _in_windows(
         self, rows: Iterable[Row], predict: Callable[[Sequence[Row]], Sequence[Output]]

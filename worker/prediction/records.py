@@ -101,7 +101,7 @@ def survey_of(rows: Iterable[Row], records: TaskRecords, *, reads_labels: bool) 
     count = labeled = skipped = 0
     first: Row | None = None
     for row in rows:
-        count = count + 1
+        count += 1
         first = first or row
         if not row.values.keys() <= columns.keys():
             columns |= dict.fromkeys(row.values)

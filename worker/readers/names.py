@@ -54,9 +54,8 @@ class Columns:
         found = []
         for position, original in enumerate(names, start=1):
             matched = self._by_normalized.get(normalize_name(original), original) or f"column {position}"
-            found.append(
-                original if matched in names else matched
-            )  # an exact match takes precedence over similar names
+            # An exact match takes precedence over similar names.
+            found.append(original if matched in names else matched)
         total = Counter(found)
         seen = Counter[str]()
         for position, name in enumerate(found):

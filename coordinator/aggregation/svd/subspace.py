@@ -131,9 +131,8 @@ class _Iteration:
         self._Q = Basis(np.zeros((out_features, 0), np.float32), out_features, 2 * (rank + PROBES))
         self._core = _Core(np.zeros((0, rank)), rank)
         self._steps = 0  # half passes that grew a basis, alternating forward and backward
-        self._extra_passes = (
-            0  # half passes that grew no basis: searches for missed directions and the final refinement
-        )
+        # Half passes that grew no basis: searches for missed directions and the final refinement.
+        self._extra_passes = 0
         self._hidden = np.inf  # the largest singular value that the last search found outside both bases
         self._is_settled = False  # whether the bases have stopped improving on their own
         self._fresh = rank  # columns in the newest block, excluding those that a search added

@@ -4,10 +4,10 @@ The difference between two such sums says something about a site that is in only
 pause the federation before anything is unmasked, and resuming it accepts exactly those members.
 """
 
-from collections.abc import Set
 from dataclasses import replace
 
 from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.text.formatting import first_few
 from raflora.coordinator.federation.events import RoundAbandoned
 from raflora.coordinator.federation.ranks import cohort_of, select_cohort
 from raflora.coordinator.federation.rounds import Cohort, Kind
@@ -41,7 +41,7 @@ def pause_for_other_members(state: State) -> RoundAbandoned | None:
     names = {client_id for client_id, _ in set(members) ^ set(earlier)}
     reason = (
         f"round {opened.number} would take a second secure sum from the adapter of round {state.adapter_round}, and "
-        f"the two would reveal something about {_listed(names)}, in which they differ. "
+        f"the two would reveal something about {first_few(sorted(names), _SHOWN)}, in which they differ. "
         f"{_advice(state, members, earlier)}"
     )
     return RoundAbandoned(reason, is_pausing=True, other_members=members)
@@ -53,15 +53,11 @@ def _advice(state: State, members: Cohort, earlier: Cohort) -> str:
     removed = {name for name in missing if name in state.clients and state.clients[name].is_shut_out}
     if not removed:
         return "Restore those sites and ranks before `raflora resume`; resuming without them accepts this"
-    wait = f"Wait for {_listed(missing - removed)} to return. " if missing - removed else ""
+    wait = f"Wait for {first_few(sorted(missing - removed), _SHOWN)} to return. " if missing - removed else ""
     return (
-        f"{wait}No sum without {_listed(removed)} can avoid this, and only the coordinator's operator could compare "
-        "the two. Tell whoever was removed; resuming accepts this"
+        f"{wait}No sum without {first_few(sorted(removed), _SHOWN)} can avoid this, and only the coordinator's operator "
+        "could compare the two. Tell whoever was removed; resuming accepts this"
     )
-
-
-def _listed(names: Set[str]) -> str:
-    return ", ".join(sorted(names)[:_SHOWN]) + (", ..." if len(names) > _SHOWN else "")
 
 
 def _discarded_members(state: State) -> Cohort:

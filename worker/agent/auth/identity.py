@@ -31,12 +31,7 @@ def enrol_key_of(state_dir: Path) -> str:
     """
     path = state_dir / _ENROL_KEY
     if not path.exists():
-        # With this umask the file is never readable by other users, not even briefly.
-        previous = os.umask(0o077)
-        try:
-            write_durably(path, f"{uuid.uuid4()}\n".encode())
-        finally:
-            os.umask(previous)
+        write_durably(path, f"{uuid.uuid4()}\n".encode())
         reach("key.made")
     key = path.read_text(encoding="utf-8").strip()
     if not _KEY_FORM.fullmatch(key):

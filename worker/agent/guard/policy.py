@@ -17,6 +17,7 @@ from raflora.common.recipe.epoch_parts import examples_in_round
 from raflora.common.reports.quantities import SWITCHED
 from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.common.secure_aggregation.roster import MIN_BATCHES, smaller_batch_advice
+from raflora.common.text.formatting import first_few
 from raflora.worker.agent.messages import HandshakeResult, Task, TaskKind
 from raflora.worker.config import WorkerConfig
 from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
@@ -355,8 +356,7 @@ def _check_layer(what: str, found: str, allowed: Names | None) -> None:
 
 
 def _listed(names: Iterable[str]) -> str:
-    found = list(names)
-    return ", ".join(found[:_SHOWN]) + (", ..." if len(found) > _SHOWN else "") or "none"
+    return first_few(list(names), _SHOWN) or "none"
 
 
 def _is_within(name: str, allowed: str) -> bool:

@@ -214,7 +214,7 @@ def note_missed_rounds(config: WorkerConfig, result: FinalAdapter, num_examples:
     plan = without_skew(result.plan if past.is_of_own_code else replace(result.plan, local_steps=max(1, int(steps))))
     numbers = range(1, min(num_missed, _MAX_ROUNDS) + 1)
     plans = {number: replace(plan, seed=plan.seed ^ number, part_number=number - 1) for number in numbers}
-    record_missed(config.state_dir, plans, result.evaluation)
+    _write(config.state_dir, replace(past, missed=plans, evaluation=result.evaluation))
 
 
 def _with_settings(past: TrainingHistory, settings: Mapping[str, Any]) -> TrainingHistory:
@@ -233,12 +233,6 @@ def record_best(state_dir: Path, result: FinalAdapter | None) -> None:
     """Record the adapter in BEST, from which a local pass starts, or that there is none."""
     if (past := read_history(state_dir)) is not None:
         _write(state_dir, replace(past, best=ReceivedAdapter.of(result) if result else None))
-
-
-def record_missed(state_dir: Path, plans: Mapping[int, TrainingPlan], evaluation: EvaluationPlan) -> None:
-    """Record the plans of the rounds before the site joined."""
-    if (past := read_history(state_dir)) is not None:
-        _write(state_dir, replace(past, missed=plans, evaluation=evaluation))
 
 
 def record_task(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.0) -> None:

@@ -5,6 +5,7 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
+from raflora.common.text.formatting import first_few
 from raflora.worker.agent.messages import printable
 from raflora.worker.agent.personalization.selection import (
     FEW_RECORDS,
@@ -74,8 +75,9 @@ def lacking_classes_note(kept: Adapter, labels: Sequence[str], class_counts: Seq
     lacking = [printable(label) for label, count in zip(labels, class_counts, strict=False) if not count]
     if kept is Adapter.TOGETHER or not lacking:
         return ""
+    named = first_few(lacking, _MAX_NAMED_CLASSES)
     return (
-        f" Your training records lack {len(lacking)} of {len(labels)} classes ({_listed(lacking)}): the kept adapter "
+        f" Your training records lack {len(lacking)} of {len(labels)} classes ({named}): the kept adapter "
         "will often miss such records, so use the global adapter if they can occur."
     )
 
@@ -94,7 +96,7 @@ def rare_classes_note(kept: Evaluated, class_names: Sequence[str]) -> str:
             majority = _percent(figures["majority_accuracy"])
             note += f" The kept adapter is no more accurate than always giving the most common class ({majority} %)."
     if missed := [printable(name) for number, name in enumerate(class_names) if number in kept.missed_classes]:
-        note += f" The kept adapter finds none of the test records of: {_listed(missed)}."
+        note += f" The kept adapter finds none of the test records of: {first_few(missed, _MAX_NAMED_CLASSES)}."
     return note
 
 
@@ -158,10 +160,6 @@ def _comparison(outcomes: Outcomes) -> str:
 
 def _unit(outcomes: Outcomes) -> str:
     return f" {metric_name(outcomes.metric)}" if outcomes.metric else ""
-
-
-def _listed(names: Sequence[str]) -> str:
-    return ", ".join(names[:_MAX_NAMED_CLASSES]) + (", ..." if len(names) > _MAX_NAMED_CLASSES else "")
 
 
 def _percent(part: float) -> str:

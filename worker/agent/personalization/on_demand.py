@@ -10,6 +10,7 @@ import structlog
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings_paths import is_present
+from raflora.common.system.background import in_background
 from raflora.worker.agent.auth.identity import is_held, lock_state_dir
 from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
 from raflora.worker.agent.personalization import history
@@ -119,13 +120,8 @@ async def request_personalization(
         return await _watched(_by_worker(state_dir), state_dir, on_progress)
     with lock_state_dir(state_dir), deleting_outdated_reports(state_dir, settings.data):
         await asyncio.to_thread(delete_texts_before_opt_outs, state_dir, settings.data)
-        gain = await _watched(
-            _in_this_process(
-                personalize_adapter, known, _with_data(settings, with_test_of(settings.data, data)), digests
-            ),
-            state_dir,
-            on_progress,
-        )
+        asked = _with_data(settings, with_test_of(settings.data, data))
+        gain = await _watched(_in_this_process(personalize_adapter, known, asked, digests), state_dir, on_progress)
     return gain if data is None else gain_for_data(gain, data, known.spared, digests) or gain
 
 
@@ -236,15 +232,11 @@ def _check_can_personalize(state_dir: Path, known: history.TrainingHistory) -> N
 async def _watched(
     making: Coroutine[Any, Any, Gain], state_dir: Path, on_progress: Callable[[PersonalizationProgress], None]
 ) -> Gain:
-    work = asyncio.create_task(making)
-    try:
+    async with in_background(making) as work:
         while not work.done():
             await asyncio.wait({work}, timeout=_POLL_SECONDS)
             on_progress(read_progress(state_dir))
         return work.result()
-    finally:
-        work.cancel()
-        await asyncio.gather(work, return_exceptions=True)
 
 
 async def _by_worker(state_dir: Path) -> Gain:
@@ -279,9 +271,8 @@ async def _in_this_process(
         if context.loaded.opt_outs:
             log.warning(context.loaded.opt_outs)
         gain = await work(context, context.start)
-        await trainer.conclude(
-            End(result=context.newest if known.newest else None)
-        )  # lets a custom script run to completion
+        # This lets a custom script run to completion.
+        await trainer.conclude(End(result=context.newest if known.newest else None))
         return gain
     finally:
         await trainer.stop()

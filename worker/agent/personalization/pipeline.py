@@ -154,17 +154,13 @@ def gain_for_data(gain: Gain, data: DataConfig, spared: str | None, digests: Dat
     if digests and has_other_opt_outs(gain.train_digest, digests.train):
         return None
     asked = held_out(data)
-    if is_same_split(gain.records, asked) and not (digests and gain.is_of_other_content(digests)):
+    is_same = is_same_split(gain.records, asked)
+    if is_same and not (digests and gain.is_of_other_content(digests)):
         return gain
-    if (
-        is_same_split(gain.records, asked) and not data.test
-    ):  # the training file has changed, and with it the held-out part
-        return replace(gain, sentence=f"{gain.sentence} {_OTHER_RECORDS}")
-    return (
-        None
-        if data.test or (spared is not None and is_same_split(asked, spared))
-        else replace(gain, sentence=f"{gain.sentence} {_OTHER_RECORDS}")
-    )
+    # With the same split, the training file has changed, and with it the held-out part.
+    if data.test or (not is_same and spared is not None and is_same_split(asked, spared)):
+        return None
+    return replace(gain, sentence=f"{gain.sentence} {_OTHER_RECORDS}")
 
 
 def _tidy(run_dir: Path) -> None:
@@ -203,7 +199,6 @@ def _read_gain(folder: Path, of: str) -> Gain | None:
         content = json.loads((folder / GAIN_FILE).read_bytes())
         made_of = content.pop("of")
         content = {name: value for name, value in content.items() if value is not None}
-        retention = Retention.from_json(content.pop("retention")) if "retention" in content else None
-        return replace(TypeAdapter(Gain).validate_python(content), retention=retention) if of in ("", made_of) else None
+        return TypeAdapter(Gain).validate_python(content) if of in ("", made_of) else None
     except (OSError, ValueError, KeyError, TypeError, AttributeError, InvalidRequest):
         return None

@@ -95,27 +95,25 @@ class ResumableRun:
         is_done = False
         try:
             async with self._trainer.turn("home"):
-                stage_number = checkpoint.leg
-                before = checkpoint.steps
-                await self._trainer.train(order, lambda made: on_step(stage_number, before + made.step))
+                await self._trainer.train(order, lambda made: on_step(checkpoint.leg, checkpoint.steps + made.step))
             is_done = True
         finally:
             if is_done:
-                checkpoint = self._move(checkpoint, made, _Checkpoint(checkpoint.leg + 1, 0, made))
+                checkpoint = self._move(checkpoint, made, checkpoint.leg + 1, 0)
             else:  # interrupted by a federation task or by the worker's shutdown
                 for part in self._folder.glob("made.*"):
                     with suppress(ValueError):
                         steps = int(part.suffix.removeprefix("."))
                         is_whole = steps >= leg.plan.local_steps
                         after = (checkpoint.leg + 1, 0) if is_whole else (checkpoint.leg, checkpoint.steps + steps)
-                        checkpoint = self._move(checkpoint, part, _Checkpoint(*after, part))
+                        checkpoint = self._move(checkpoint, part, *after)
         return checkpoint
 
-    def _move(self, before: _Checkpoint, made: Path, after: _Checkpoint) -> _Checkpoint:
-        target = self._file(after.leg, after.steps)
+    def _move(self, before: _Checkpoint, made: Path, leg: int, steps: int) -> _Checkpoint:
+        target = self._file(leg, steps)
         rename_durably(made, target)
         before.path.unlink(missing_ok=True)
-        return _Checkpoint(after.leg, after.steps, target)
+        return _Checkpoint(leg, steps, target)
 
     def _file(self, leg: int, steps: int) -> Path:
         return self._folder / f"{leg}-{steps}.safetensors"

@@ -12,6 +12,7 @@ from typing import Any
 import structlog
 
 from raflora.common.errors import RafloraError
+from raflora.common.system.background import in_background
 from raflora.common.system.file_stamp import NO_FILE, FileStamp
 from raflora.common.telemetry.metric_names import CUSTOM_SCORE
 from raflora.worker.agent.context import JoinTerms, WorkerContext
@@ -209,15 +210,11 @@ class PersonalizationScheduler:
     ) -> None:
         """Run `training` until it finishes, another federation requests the device, or `until` returns True."""
         turns = self._worker.trainer.turns
-        work = asyncio.create_task(training)
-        try:
+        async with in_background(training) as work:
             while not work.done() and turns.is_free and not until() and not self._has_new_opt_outs():
                 await asyncio.wait({work}, timeout=POLL_SECONDS)
             if work.done():
                 work.result()
-        finally:
-            work.cancel()
-            await asyncio.gather(work, return_exceptions=True)
 
     async def _context(self, loaded: Loaded) -> PersonalizationContext | None:
         """Return the personalization context, or None if this site has trained no round."""

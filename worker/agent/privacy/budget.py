@@ -13,9 +13,8 @@ from raflora.worker.policy_config import PrivacyPolicy
 from raflora.worker.trainer_protocol import Privacy
 
 MAX_ROUNDS = 100_000  # maximum number of rounds to plan for, whatever the coordinator announces
-_MAX_NOISE_RATIO = (
-    4.0  # a round that needs this multiple of a fresh budget's noise learns nothing and only spends the rest
-)
+# A round that needs this multiple of a fresh budget's noise learns nothing and only spends the rest.
+_MAX_NOISE_RATIO = 4.0
 _WELL_USED = 0.97  # the previous noise multiplier is kept if it would use at least this fraction of the budget
 
 

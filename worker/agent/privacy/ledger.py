@@ -231,13 +231,12 @@ def spend(
     num_examples: int,
     time: str,
     *,
-    per_person: bool = False,
     unit: PrivacyUnit = PrivacyUnit(),
 ) -> tuple[Privacy, PrivacySpent, str]:
     """Choose this round's DP-SGD parameters and durably record them before training starts.
 
     Returns the parameters, the total budget spent and the entry's digest. A repeated round draws new noise, so it gets
-    a new entry. `per_person` stands for a `unit` of unnamed groups. Raises PolicyRefused or LedgerDamaged.
+    a new entry. Raises PolicyRefused or LedgerDamaged.
     """
     with locked(state_dir):
         known = entries_in(state_dir)
@@ -249,7 +248,7 @@ def spend(
         own = task.manifest_digest, policy.epsilon
         first = next((each.cost for each in trainings if (each.manifest_digest, each.epsilon) == own), None)
         privacy = privacy_for(policy, task, num_examples, costs, first, counts=counts)
-        privacy = replace(privacy, per_person=per_person or unit.kind != "record")
+        privacy = replace(privacy, per_person=unit.kind != "record")
         begun = LedgerEntry(
             time=time,
             manifest_digest=task.manifest_digest,

@@ -11,6 +11,7 @@ from typing import Any
 import structlog
 
 from raflora.common.errors import ConfigError, RafloraError
+from raflora.common.system.background import in_background
 from raflora.worker.agent.supervision.process import RunningTrainer
 from raflora.worker.agent.supervision.supervisor import Result as Answer
 from raflora.worker.agent.supervision.supervisor import TrainerProcess, send_end
@@ -41,15 +42,11 @@ class JoinedScript(TrainerProcess):
 
     async def while_there(self, waiting: Coroutine[Any, Any, Answer]) -> Answer:
         """Await `waiting`. Raises ScriptLeft if the script exits first."""
-        work = asyncio.create_task(waiting)
-        try:
-            await asyncio.wait({work, self._leaving}, return_when=asyncio.FIRST_COMPLETED)
+        async with in_background(waiting) as work:
+            await asyncio.wait((work, self._leaving), return_when=asyncio.FIRST_COMPLETED)
             if self._leaving.done():
                 raise ScriptLeft(for_good=bool(self._leaving.result()))
             return work.result()
-        finally:
-            work.cancel()
-            await asyncio.gather(work, return_exceptions=True)
 
     async def conclude(self, ending: End) -> None:
         """Notify the script that no more requests will follow, without waiting for it to exit."""

@@ -28,12 +28,8 @@ from raflora.worker.distributed.launch import (
 )
 from raflora.worker.trainer_protocol import MAX_LINE_BYTES
 
-DEFAULT_COMMAND = (
-    sys.executable,
-    "-P",
-    "-m",
-    "raflora.worker.trainer",
-)  # -P: do not import modules from the working directory
+# -P: do not import modules from the working directory.
+DEFAULT_COMMAND = (sys.executable, "-P", "-m", "raflora.worker.trainer")
 MAX_START_SECONDS = 900.0  # for process 0 of a group to connect; a cluster's launcher can be slow
 MAX_SCRIPT_SECONDS = 6 * 3600.0  # for a custom training script to join; it may load and preprocess a lot first
 _REMEMBERED_LINES = 8  # lines of the trainer's stderr that are logged when it dies

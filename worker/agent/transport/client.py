@@ -8,7 +8,7 @@ import asyncio
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Coroutine, Generator, Mapping
 from contextlib import aclosing, asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from io import BufferedIOBase
 from typing import Any, TypeAlias, TypeVar, cast
@@ -202,19 +202,8 @@ class CoordinatorClient:
 
     async def heartbeat(self, lease_token: int, progress: Progress) -> bool:
         """Renew a lease and return whether the work should continue."""
-        request = pb.HeartbeatRequest(
-            **self._me,
-            lease_token=lease_token,
-            session=self._session,
-            progress=pb.Progress(
-                activity=progress.activity,
-                step=progress.step,
-                total_steps=progress.total_steps,
-                train_loss=progress.train_loss,
-                waiting_seconds=progress.waiting_seconds,
-                is_advancing=progress.is_advancing,
-            ),
-        )
+        told = pb.Progress(**asdict(progress))
+        request = pb.HeartbeatRequest(**self._me, lease_token=lease_token, session=self._session, progress=told)
         answer = await self._answer(self._connection.federation.Heartbeat(request, timeout=self._rpc_seconds))
         return answer.directive != pb.LEASE_DIRECTIVE_STOP
 

@@ -34,9 +34,8 @@ class Transfers:
         self._store = store.lower().rstrip("/")
         self._retry_at = 0.0
         self._backoff_seconds = BACKOFF_SECONDS
-        self._last_digest = (
-            ""  # digest last read from the store; a second request from offset 0 means that it was corrupt
-        )
+        # Digest last read from the store; a second request from offset 0 means that it was corrupt.
+        self._last_digest = ""
         self._last_logged = ""
 
     @property

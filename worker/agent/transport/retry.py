@@ -15,6 +15,7 @@ import structlog
 from tenacity import AsyncRetrying, retry_if_exception
 
 from raflora.common.errors import RafloraError, TooBusy, Unavailable
+from raflora.common.system.background import in_background
 from raflora.worker.agent.auth.identity import touch_alive
 
 FIRST_PAUSE_SECONDS = 0.5
@@ -112,14 +113,10 @@ class Retrier:
 
     async def _reminding(self, operation: Callable[[], Awaitable[Answer]]) -> Answer:
         """Run one attempt, logging periodic reminders while it is unanswered."""
-        attempt = asyncio.ensure_future(operation())
-        try:
+        async with in_background(operation()) as attempt:
             while not (await asyncio.wait({attempt}, timeout=REMIND_SECONDS))[0]:
                 self._remind()
             return attempt.result()
-        finally:
-            attempt.cancel()
-            await asyncio.gather(attempt, return_exceptions=True)
 
     def _until_reminder(self) -> float:
         return self._logged_at + REMIND_SECONDS - self._clock.now()

@@ -64,7 +64,7 @@ async def send(upload: Upload, client: CoordinatorClient, retrier: Retrier, tran
             log.warning("an upload arrived damaged", error=str(error))
             committed = 0
             furthest = 0
-            damaged = damaged + 1
+            damaged += 1
             if damaged >= MAX_DAMAGED_UPLOADS:
                 raise
             continue

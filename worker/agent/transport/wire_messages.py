@@ -2,18 +2,18 @@
 
 from collections.abc import Mapping
 from dataclasses import asdict, fields
+from functools import partial
 from typing import Literal, TypeVar
 
 from raflora.common.changes.references import ChangeTransfer, Patch
 from raflora.common.errors import InvalidRequest
-from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import Query, SumRequest
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.telemetry.metric_names import FURTHER_GAIN_FIGURES
 from raflora.common.text.formatting import plain
-from raflora.common.transport.chunk_message import Chunk, chunk_in
+from raflora.common.transport.chunk_message import parse_chunk
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.agent.messages import (
     Blob,
@@ -30,9 +30,10 @@ from raflora.worker.agent.messages import (
 )
 from raflora.worker.trainer_protocol import EvaluationPlan
 
-_Value = TypeVar("_Value", HandshakeResult, JoinResult, MaskedMember, MaskedTask, ModelRequest, Task)
+_Value = TypeVar("_Value", EvaluationPlan, HandshakeResult, JoinResult, MaskedMember, MaskedTask, ModelRequest, Task)
 
 _MAX_TIME_LIMIT_SECONDS = 1e9  # a larger limit, or one that is not a number, stands for none
+download_chunk_of = partial(parse_chunk, pb.DownloadAdapterResponse)
 
 
 def _read(kind: type[_Value], message: object, /, **converted: object) -> _Value:
@@ -63,7 +64,7 @@ def join_request(enrolment: JoinDetails, me: Mapping[str, str], software_version
         enrol_key=me["enrol_key"],
         profile=pb.RankProfile(**asdict(enrolment.profile)),
         base_model_digest=enrolment.base_model_digest,
-        spec=_spec(enrolment.spec),
+        spec=pb.AdapterSpec(**asdict(enrolment.spec)),
         software_version=software_version,
         takes_remainder=True,
         masks_updates=True,
@@ -97,15 +98,6 @@ def join_result_of(answer: pb.JoinResponse) -> JoinResult:
     return _read(JoinResult, answer)
 
 
-def download_chunk_of(message: bytes) -> Chunk:
-    """Parse the chunk in a DownloadAdapterResponse. Raises DecodeError, which gRPC turns into None in the stream."""
-    chunk = chunk_in(message)
-    if chunk is None:
-        parsed = pb.DownloadAdapterResponse.FromString(message)
-        chunk = Chunk.of_fields(parsed.data, parsed.planes)
-    return chunk
-
-
 def number_bytes_of(wire_dtype: str) -> int:
     """Return the bytes per value of a wire dtype, or 0 if the dtype is unknown."""
     return WireDtype(wire_dtype).number_bytes if wire_dtype in set(WireDtype) else 0
@@ -114,15 +106,6 @@ def number_bytes_of(wire_dtype: str) -> int:
 def blob(blob: Blob) -> pb.BlobReference:
     """Convert a blob reference to protobuf."""
     return pb.BlobReference(digest=blob.digest, size_bytes=blob.size_bytes)
-
-
-def _spec(spec: AdapterSpec) -> pb.AdapterSpec:
-    return pb.AdapterSpec(
-        modules=[
-            pb.ModuleShape(name=m.name, out_features=m.out_features, in_features=m.in_features) for m in spec.modules
-        ],
-        tensors=[pb.TensorShape(name=t.name, shape=t.shape) for t in spec.tensors],
-    )
 
 
 _KINDS = {
@@ -230,11 +213,4 @@ def _plan_of(plan: pb.TrainingPlan) -> TrainingPlan:
 
 
 def _evaluation_plan_of(plan: pb.EvaluationPlan) -> EvaluationPlan:
-    return EvaluationPlan(
-        method=plan.method or "loss",
-        max_new_tokens=plan.max_new_tokens,
-        match=plan.match or "exact",
-        max_examples=plan.max_examples,
-        metric=plan.metric,
-        answer_metric=plan.answer_metric,
-    )
+    return _read(EvaluationPlan, plan, method=plan.method or "loss", match=plan.match or "exact")

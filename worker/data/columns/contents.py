@@ -71,9 +71,8 @@ def holds_media(rows: Sequence[Row], name: str) -> bool:
     """Return whether a column holds images, sound or video, or the names of such files."""
     is_named = normalize_name(name) in _MEDIA_WORDS
     cells = [row.values[name] for row in filled_rows(rows, name)]
-    return 2 * sum(is_media(decoded(cell)) or (is_named and not isinstance(cell, int | float)) for cell in cells) > len(
-        cells
-    )
+    num_media = sum(is_media(decoded(cell)) or (is_named and not isinstance(cell, int | float)) for cell in cells)
+    return 2 * num_media > len(cells)
 
 
 def holds_input(rows: Sequence[Row], name: str, *, has_classes: bool) -> bool:

@@ -12,6 +12,7 @@ from functools import lru_cache
 from math import inf
 from typing import Any, TypeVar
 
+from raflora.common.text.formatting import first_few
 from raflora.worker.data.records.one_hot import marked_class
 from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.rows import ClassName, DataError, NumberText, Row, is_null, parse_literal, unwrapped
@@ -115,7 +116,7 @@ class Labels:
         return ""
 
     def __str__(self) -> str:
-        shown = ", ".join(self.names[:_SHOWN]) + (", ..." if len(self.names) > _SHOWN else "")
+        shown = first_few(self.names, _SHOWN)
         places = f" nor a number from 0 to {len(self.names) - 1}"
         if self._values:
             places = ""

@@ -76,9 +76,8 @@ class Connection:
         self._agent = agent
         self._send_lock = threading.Lock()
         self._newest: PendingRequest | None = None
-        self._orders: queue.Queue[PendingRequest | None] = (
-            queue.Queue()
-        )  # the current request and earlier, canceled ones
+        # The current request and earlier, canceled ones.
+        self._orders: queue.Queue[PendingRequest | None] = queue.Queue()
         self._end = End(Unavailable.reason, "this site's agent has exited; see its last log lines for the cause")
         threading.Thread(target=self._read, name="raflora", daemon=True).start()
 

@@ -304,24 +304,11 @@ class _RoundCallback(TrainerCallback):
                 state.max_steps,
             )
 
-    def on_log(
-        self,
-        args: TrainingArguments,  # noqa: ARG002
-        state: TrainerState,  # noqa: ARG002
-        control: TrainerControl,  # noqa: ARG002 # the Trainer passes these positionally
-        logs: Mapping[str, float] | None = None,
-        **_: Any,
-    ) -> None:
+    def on_log(self, *_: Any, logs: Mapping[str, float] | None = None, **__: Any) -> None:
         """Record the most recently logged loss."""
         self._loss = float((logs or {}).get("loss", self._loss))
 
-    def on_step_end(
-        self,
-        args: TrainingArguments,  # noqa: ARG002
-        state: TrainerState,
-        control: TrainerControl,
-        **_: Any,
-    ) -> None:
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:  # noqa: ARG002
         """Report progress after each optimizer step, and stop if the round is no longer wanted."""
         self._round.progress(state.global_step, state.max_steps, self._loss)
         control.should_training_stop = control.should_training_stop or not self._round.is_wanted

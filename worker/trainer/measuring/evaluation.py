@@ -85,23 +85,18 @@ class SupportsAnswers(Protocol):
     @property
     def ends(self) -> Sequence[int]:
         """The stop tokens that end an answer in training."""
-        ...
 
     def prompt(self, row: Row) -> Sequence[int]:
         """Return the tokens before the answer, as in training. Raises DataError."""
-        ...
 
     def answer_header(self, row: Row) -> Sequence[int]:
         """Return the tokens that the model writes before an answer's text."""
-        ...
 
     def response(self, row: Row) -> str:
         """Return the record's reference answer. Raises DataError."""
-        ...
 
     def answer(self, row: Row, text: str) -> Sequence[int]:
         """Tokenize `text` as the answer to the record's prompt, without an end-of-sequence token."""
-        ...
 
 
 @runtime_checkable
@@ -110,7 +105,6 @@ class SupportsCounts(Protocol):
 
     def counts(self, prediction: EvalPrediction, limits: CountLimits) -> ClassCounts:
         """Return the class counts of these predictions."""
-        ...
 
 
 @dataclass(frozen=True)

@@ -101,7 +101,7 @@ class LiveAdapter:
         return name in self.token_layers
 
 
-@dataclass(init=False)
+@dataclass(kw_only=True)
 class AdaptedModel(LiveAdapter):
     """A base model loaded by raFLoRA, with its adapter."""
 
@@ -110,32 +110,11 @@ class AdaptedModel(LiveAdapter):
     labels: tuple[str, ...]
     base_model_digest: str
     modules_to_save: tuple[str, ...]
+    scaler_state: dict[str, Any] = field(default_factory=dict)  # see loss_scale.py
+    offload_hooks: ExitStack = field(default_factory=ExitStack)
 
-    def __init__(  # noqa: PLR0917 - the released order, which inherited fields would change
-        self,
-        live: PeftModel,
-        task: TaskType,
-        folder: Path,
-        labels: tuple[str, ...],
-        device: torch.device,
-        base_model_digest: str,
-        spec: AdapterSpec,
-        modules_to_save: tuple[str, ...],
-        rank: int,
-        adapter_name: str,
-        lora_dropout: float = 0.0,
-        remainder: list[Removable] | None = None,
-    ) -> None:
-        super().__init__(live=live, device=device, spec=spec, rank=rank, adapter_name=adapter_name, task_name=task.name)
-        self.lora_dropout = lora_dropout
-        self.remainder = [] if remainder is None else remainder
-        self.task = task
-        self.folder = folder
-        self.labels = labels
-        self.base_model_digest = base_model_digest
-        self.modules_to_save = modules_to_save
-        self.scaler_state: dict[str, Any] = {}  # see loss_scale.py
-        self.offload_hooks = ExitStack()
+    def __post_init__(self) -> None:
+        self.task_name = self.task.name
 
     @property
     def base(self) -> Any:

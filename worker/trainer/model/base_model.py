@@ -48,7 +48,6 @@ _WEIGHTS = "model.safetensors"
 _INDEX = "model.safetensors.index.json"
 _DOWNLOADED = ["*.json", "*.txt", "*.model", "*.spm", "*.jinja", "model*.safetensors"]  # settings, tokenizer, weights
 _NOT_INSIDE = ["*/*"]  # subfolders hold copies of the same weights in other formats
-_READ_BYTES = 1 << 20
 _SHOWN = 5  # names in an error message
 # With this flag, a Linear4bit layer on a CPU repacks its weights at the first evaluation, into a layout that supports
 # only some shapes and needs code downloaded from the Hub.
@@ -159,11 +158,8 @@ def digest_of_weights(folder: Path) -> str:
     """Return the SHA-256 over (name, SHA-256) of the weight files in name order, which identifies the base model."""
     total = hashlib.sha256()
     for path in sorted(weight_files(folder), key=lambda p: p.name):
-        single = hashlib.sha256()
         with path.open("rb") as file:
-            while block := file.read(_READ_BYTES):
-                single.update(block)
-        total.update(f"{path.name} {single.hexdigest()}\n".encode())
+            total.update(f"{path.name} {hashlib.file_digest(file, 'sha256').hexdigest()}\n".encode())
     return total.hexdigest()
 
 
@@ -374,9 +370,8 @@ def _dtype_and_bits(folder: Path, config: ModelConfig, order: ModelOrder) -> dic
             f'model.quantization = "{config.quantization}" needs bitsandbytes ({error}): '
             'pip install "raflora[quantized]", or quantization = "none"'
         ) from None
-    skipped = [
-        re.escape(name) for name in _unquantized_layers(folder, config, order)
-    ]  # transformers takes them as patterns
+    # transformers takes them as patterns.
+    skipped = [re.escape(name) for name in _unquantized_layers(folder, config, order)]
     dtype = half_precision_of(device) if config.dtype == "auto" else config.dtype  # for the unquantized weights
     four: dict[str, Any] = {**_FOUR_BITS, "bnb_4bit_compute_dtype": dtype}
     in_bits = {"load_in_8bit": True} if config.quantization == "8bit" else four
@@ -444,6 +439,15 @@ def _has_values(base: Any, saved: str, new: frozenset[str]) -> bool:
     return any(is_under(key, saved) and key not in new for key, _ in base.named_parameters())
 
 
+def checkpoint_labels(folder: Path) -> tuple[str, ...]:
+    """Return the labels of a checkpoint's own head. Raises ModelError."""
+    try:
+        found = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False).id2label
+    except (OSError, ValueError, KeyError) as error:
+        raise ModelError(f"{folder}: its config.json cannot be used: {error}") from None
+    return tuple(str(found[number]) for number in sorted(found))
+
+
 def _check_frozen_head(base: Any, folder: Path, config: ModelConfig, order: ModelOrder) -> None:
     """Verify that a frozen head has the federation's labels in the same order, since its outputs cannot change."""
     spec = task_spec(order.task)
@@ -456,11 +460,7 @@ def _check_frozen_head(base: Any, folder: Path, config: ModelConfig, order: Mode
             )
     if not (order.labels and spec.has_head) or _last_layer_is_trained(base, order):
         return
-    try:
-        found = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False).id2label
-    except (OSError, ValueError, KeyError) as error:
-        raise ModelError(f"{config.path}: its config.json cannot be used: {error}") from None
-    head_labels = tuple(str(found[number]) for number in sorted(found))
+    head_labels = checkpoint_labels(folder)
     is_named = any(name != f"LABEL_{number}" for number, name in enumerate(head_labels))
     if is_named and head_labels != order.labels:
         raise ModelError(

@@ -31,7 +31,6 @@ class CachedActivations(Protocol):
 
     def __getitem__(self, number: int, /) -> NDArray[np.float32]:
         """Return the activations of one record, [tokens, hidden]."""
-        ...
 
 
 @dataclass(frozen=True)

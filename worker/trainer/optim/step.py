@@ -37,16 +37,14 @@ def muon_steps(
     trainer: Any, model: torch.nn.Module, plan: TrainingPlan, options: StepOptions
 ) -> AbstractContextManager[list[Resumable]]:
     """Return a context in which the Trainer takes the plan's steps. It yields the parts that a checkpoint must hold."""
-    return (
-        muon_for_adapter(trainer, model, plan, options.group, options.momentum)
-        if plan.uses_adapter_muon
-        else muon_for_cores(
-            trainer,
-            model,
-            plan,
-            options.full_loss,
-            is_squared_error=options.is_squared_error,
-            whitening=options.whitening,
-            slows_slice=options.slows_slice,
-        )
+    if plan.uses_adapter_muon:
+        return muon_for_adapter(trainer, model, plan, options.group, options.momentum)
+    return muon_for_cores(
+        trainer,
+        model,
+        plan,
+        options.full_loss,
+        is_squared_error=options.is_squared_error,
+        whitening=options.whitening,
+        slows_slice=options.slows_slice,
     )

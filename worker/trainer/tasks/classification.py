@@ -56,11 +56,9 @@ class HeadTask(Protocol):
 
     def scores(self, logits: Any) -> Probabilities:
         """Return the probabilities or values for the logits [records, labels]."""
-        ...
 
     def prediction(self, scores: Sequence[float], labels: Sequence[str]) -> Prediction:
         """Return the prediction for one record's scores."""
-        ...
 
 
 class ScoredTask(ABC):

@@ -17,9 +17,8 @@ def scale_to(pixels: int, processor: Any, model: Any) -> None:
         processor.crop_size = type(processor.crop_size)(**square)
     blank = torch.zeros(1, getattr(model.config, "num_channels", 3), pixels, pixels, device=model.device)
     try:
-        with (
-            torch.no_grad() if blank.is_meta else evaluation_mode(model)
-        ):  # on the meta device, only shapes are checked
+        # On the meta device, only shapes are checked.
+        with torch.no_grad() if blank.is_meta else evaluation_mode(model):
             model(pixel_values=blank.to(model.dtype))
     except (ValueError, RuntimeError) as error:
         raise ModelError(

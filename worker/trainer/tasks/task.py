@@ -37,16 +37,13 @@ class Preparation(Protocol):
 
     def example(self, row: Row) -> Example:
         """Convert one row to model inputs and `labels`. Raises a DataError that names the file, row and column."""
-        ...
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         """Convert all rows of a file or dataset. Raises DataError."""
-        ...
 
     @property
     def collator(self) -> Collator:
         """The function that collates a list of examples into a batch."""
-        ...
 
 
 class TaskType(Protocol):
@@ -59,23 +56,18 @@ class TaskType(Protocol):
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:
         """Return the preparation for the model in `folder`. Raises ModelError if its files are missing."""
-        ...
 
     def metrics(self, prediction: EvalPrediction) -> dict[str, float]:
         """Return the metrics other than the loss."""
-        ...
 
     def outcomes(self, prediction: EvalPrediction) -> Sequence[float]:
         """Return a score for each example, of which more is better, for paired comparisons of two adapters."""
-        ...
 
     def num_classes(self, prediction: EvalPrediction) -> int | None:
         """Return the number of classes among these examples, or None for a task without classes."""
-        ...
 
     def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
         """Return the mean loss of each example in a labeled batch, [examples], independent of the other examples."""
-        ...
 
 
 def longest_input(model: Any) -> int:

@@ -1,0 +1,19 @@
+"""Asyncio tasks that never outlive the block that has started them."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import asynccontextmanager
+from typing import TypeVar
+
+Result = TypeVar("Result")
+
+
+@asynccontextmanager
+async def in_background(work: Awaitable[Result]) -> AsyncIterator[asyncio.Future[Result]]:
+    """Run `work` during the block, then cancel it and wait for its end. Only its `result()` raises its errors."""
+    task = asyncio.ensure_future(work)
+    try:
+        yield task
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
