@@ -71,9 +71,7 @@ def differing_settings(state: State, client_id: str = "") -> Iterator[str]:
             continue
         own = values[client_id] if client_id else Counter(values.values()).most_common(1)[0][0]
         same = (
-            "this site"
-            if client_id
-            else some_and_count(sorted(name for name, value in values.items() if value == own))
+            "this site" if client_id else some_and_count(sorted(name for name, value in values.items() if value == own))
         )
         others = some_and_count(sorted(name for name, value in values.items() if value != own))
         yield f"{setting} differs between {same} and {others}: an export records one value, so agree on it"

@@ -55,8 +55,8 @@ def _advice(state: State, members: Cohort, earlier: Cohort) -> str:
         return "Restore those sites and ranks before `raflora resume`; resuming without them accepts this"
     wait = f"Wait for {first_few(sorted(missing - removed), _SHOWN)} to return. " if missing - removed else ""
     return (
-        f"{wait}No sum without {first_few(sorted(removed), _SHOWN)} can avoid this, and only the coordinator's operator "
-        "could compare the two. Tell whoever was removed; resuming accepts this"
+        f"{wait}No sum without {first_few(sorted(removed), _SHOWN)} can avoid this, and only the coordinator's "
+        "operator could compare the two. Tell whoever was removed; resuming accepts this"
     )
 
 
