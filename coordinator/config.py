@@ -15,6 +15,7 @@ from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.remainder import Precision
 from raflora.common.modes import Protection
 from raflora.common.recipe.round_plan import MAX_EPOCH_PARTS
+from raflora.common.reports.quantities import BASIS_SKETCH, INPUT_MOMENTS, Quantity
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
 from raflora.common.tasks import task_spec
@@ -154,6 +155,11 @@ class AdapterConfig(Section):
     def has_data_bases(self) -> bool:
         """Whether the sites are asked for a basis sketch before round 1."""
         return self.core and self.bases == "data"
+
+    @property
+    def asked_quantities(self) -> dict[Quantity, bool]:
+        """Whether the sites are asked for each of the quantities that this section decides on."""
+        return {INPUT_MOMENTS: self.merges_by_moments, BASIS_SKETCH: self.has_data_bases}
 
     @model_validator(mode="before")
     @classmethod

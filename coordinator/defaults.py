@@ -24,7 +24,7 @@ from raflora.common.tasks import WHISPER_TOKENS, Input, task_spec
 LARGE_MODEL = 1_000_000
 _USUAL_RANK = 128  # a row's higher rank is for a model that is known to be wide enough, and to stay below that size
 _TERNARY_RANK = 120  # a rank-4 site then downloads less than four times its slice
-_ROTATED_RANK = 112  # the same over a language model's rounds and its basis sketch
+_ROTATED_RANK = 112  # the same over a language model's whole run in recipe 4
 _MAX_LORA_NUMBERS = MAX_NUMBERS - MAX_NUMBERS // 16  # leaves room for modules_to_save
 
 Section: TypeAlias = dict[str, Any]
@@ -63,7 +63,6 @@ def row_settings(
     row: Defaults, *, masked: bool = False, narrowest_layer: int = 0, per_rank: int = 0, is_warm: bool = False
 ) -> dict[str, Section]:
     """Return the sections of `default_settings` for this row."""
-    has_moments = row.merge == "moments"
     has_muon = row.optimizer == "muon"
     has_changes = row.transfer == "changes"
     is_small = 0 < per_rank * row.rank < LARGE_MODEL * _USUAL_RANK and narrowest_layer >= row.rank and not is_warm
@@ -79,8 +78,7 @@ def row_settings(
         download="whole",
         remainder=remainder,
         core=True,
-        core_merge=has_moments and "moments",
-        bases=has_moments and not is_warm and "data",
+        **row.core_settings | ({"bases": None} if is_warm else {}),  # a warm start keeps its own directions
         head=row.head and "closed-form",
         wire_dtype="bfloat16",
         transfer=has_changes and "changes",
@@ -89,7 +87,7 @@ def row_settings(
         method=(masked or (per_rank >= LARGE_MODEL and has_changes)) and "raflora-factors",
         masked=masked,
         secure_reports=masked,
-        wide_cores=masked and has_moments,
+        wide_cores=masked and row.merge != "mean",
         shrinkage="sqrt-share",
         step_weights=has_muon and "balanced",
         momentum=row.momentum and "auto",

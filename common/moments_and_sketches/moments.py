@@ -45,12 +45,6 @@ def with_moments(spec: AdapterSpec, rank: int) -> AdapterSpec:
     return AdapterSpec(spec.modules, (*spec.tensors, *moments))
 
 
-def without_moments(spec: AdapterSpec) -> AdapterSpec:
-    """Return the spec of an update without the moments that it may hold."""
-    names = {name_of_moments(module.name) for module in spec.modules}
-    return AdapterSpec(spec.modules, tuple(tensor for tensor in spec.tensors if tensor.name not in names))
-
-
 def split_moments(update: Adapter) -> tuple[Adapter, dict[str, Array]]:
     """Return an update without its moments, and these by wire name."""
     names = {name_of_moments(module) for module in update.modules} & update.tensors.keys()

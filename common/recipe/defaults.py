@@ -35,6 +35,11 @@ class Defaults:
     freezes_token_layers: bool = True  # docs/decisions/0043
     learning_rate: str = "1e-3"  # as it is written
 
+    @property
+    def core_settings(self) -> dict[str, str]:
+        """The settings of [adapter] for a `merge` other than the default."""
+        return {"core_merge": "moments", "bases": "data"} if self.merge == "moments" else {}
+
 
 # A written text has many targets, so a batch of 4 suffices. Whitened steps are longer, so fewer of them suffice.
 # A language model overfits after a few epochs, and its loss depends on the size of the core matrices.

@@ -63,7 +63,7 @@ class SiteRecord:
     unit: str = ""
     shares_noise: bool = False
     group_by: str = ""
-    is_in_bases: bool = False  # its basis sketch
+    is_in_bases: bool = False  # the initial adapter's directions come from its data
     passes: float | None = None  # over its training records; None: the coordinator did not say
     partial_updates: int = 0
 

@@ -47,6 +47,7 @@ class Quantity:
     protections: Collection[Protection] = (Protection.PLAIN, Protection.SECURE)  # of the federations that have it
     clip: float = 1.0  # in a private federation, the largest length of one record's or person's values
     is_uploaded: bool = False  # it comes from the training records, and is sent and protected like an update
+    gives_bases: bool = False  # it takes the place of head statistics in the exchange before round 1
     is_requested: bool = False  # it comes only in a round of its own
     counts_test_records: bool = True  # otherwise `bound` holds whatever their number
 
@@ -106,6 +107,7 @@ BASIS_SKETCH = Quantity(
     "reveals most words of up to 256 records, including names and numbers that occur only once.",
     follows=(HEAD_STATISTICS.setting, INPUT_MOMENTS.setting),
     is_uploaded=True,
+    gives_bases=True,
 )
 CLASS_COUNTS = Quantity(
     name="class_counts",

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any
 
+from raflora.common.auth.certificates import Certificate
 from raflora.common.errors import InvalidRequest, ProtocolTooOld
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.secure_aggregation.crypto import KEY_BYTES, SEAL_BYTES
@@ -62,11 +63,6 @@ class Offer:
     def confirms(self) -> bool:
         """As in Member. A promise without a certificate is void."""
         return bool(self.certificate) and self.plan.endswith(CONFIRMS)
-
-    @property
-    def needs_confirmation(self) -> bool:
-        """As in Member."""
-        return self.plan.removesuffix(CONFIRMS).endswith(NEEDS_CONFIRMATION)
 
     def to_bytes(self) -> bytes:
         """Serialize the message."""
@@ -135,6 +131,30 @@ def read_offer(content: bytes, whose: str) -> Offer:
         noise=noise,
         shares_noise=shares_noise and bool(noise),
         **flags,
+    )
+
+
+def member_of(offer: Offer, client_id: str, rank: int, signer: Certificate | None) -> Member:
+    """Build a client's roster entry from its offer."""
+    return Member(
+        client_id=client_id,
+        organisation=client_id if signer is None else signer.subject.organisation,
+        rank=rank,
+        num_examples=offer.num_examples,
+        scaling=offer.scaling,
+        channel_key=offer.channel_key,
+        mask_key=offer.mask_key,
+        has_cores=offer.has_cores,
+        noise=offer.noise,
+        shares_noise=offer.shares_noise,
+        has_loss=offer.has_loss,
+        confirms=offer.confirms,
+        needs_confirmation=offer.plan.removesuffix(CONFIRMS).endswith(NEEDS_CONFIRMATION),
+        key_digest="" if signer is None else signer.key_digest,
+        has_moments=HAS_MOMENTS in offer.plan,
+        knows_wide_cores=KNOWS_WIDE_CORES in offer.plan,
+        knows_token_layers=KNOWS_TOKEN_LAYERS in offer.plan,
+        freezes_token_layers=FREEZES_TOKEN_LAYERS in offer.plan,
     )
 
 

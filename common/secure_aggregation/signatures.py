@@ -12,13 +12,9 @@ from dataclasses import replace
 from raflora.common.auth.certificates import Certificate, check_dates, check_issued, check_signed, sign_content
 from raflora.common.errors import InvalidRequest, NotAuthenticated
 from raflora.common.secure_aggregation.messages import (
-    FREEZES_TOKEN_LAYERS,
-    HAS_MOMENTS,
-    KNOWS_TOKEN_LAYERS,
-    KNOWS_WIDE_CORES,
     Offer,
 )
-from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
+from raflora.common.secure_aggregation.roster import Attempt, Roster
 
 
 def sign_offer(offer: Offer, attempt: Attempt, client_id: str, certificate: bytes, key: bytes) -> Offer:
@@ -54,26 +50,6 @@ def signer_of(
     if signer.subject.name != client_id:
         raise InvalidRequest(f"secure aggregation: the keys of {client_id!r} are signed by {signer.subject}")
     return signer
-
-
-def member_of(offer: Offer, client_id: str, rank: int, signer: Certificate | None) -> Member:
-    """Build a client's roster entry from its offer."""
-    organisation = client_id if signer is None else signer.subject.organisation
-    keys = offer.channel_key, offer.mask_key
-    member = Member(client_id, organisation, rank, offer.num_examples, offer.scaling, *keys, offer.has_cores)
-    return replace(
-        member,
-        noise=offer.noise,
-        shares_noise=offer.shares_noise,
-        has_loss=offer.has_loss,
-        confirms=offer.confirms,
-        needs_confirmation=offer.needs_confirmation,
-        key_digest="" if signer is None else signer.key_digest,
-        has_moments=HAS_MOMENTS in offer.plan,
-        knows_wide_cores=KNOWS_WIDE_CORES in offer.plan,
-        knows_token_layers=KNOWS_TOKEN_LAYERS in offer.plan,
-        freezes_token_layers=FREEZES_TOKEN_LAYERS in offer.plan,
-    )
 
 
 def sign_arrivals(roster: Roster, arrived: Collection[str], key: bytes) -> bytes:

@@ -1,17 +1,22 @@
-"""The roster of a training round, whose ranges and weights the coordinator and every member derive from the plan."""
+"""The rosters of uploads, whose ranges and weights the coordinator and every member derive from the plan."""
 
 from collections.abc import Sequence
 from dataclasses import replace
 from math import sqrt
 
+from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.moments_and_sketches.basis_sketch import sketch_roster
+from raflora.common.moments_and_sketches.moment_sum import MomentSum
 from raflora.common.moments_and_sketches.moments import LARGEST
 from raflora.common.recipe.adapter_steps import largest_change
 from raflora.common.recipe.step_size import core_divisor, muon_reach
 from raflora.common.recipe.update_weight import update_weight
+from raflora.common.secure_aggregation.core_sum import CoreSum
 from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
 from raflora.common.secure_aggregation.quantization import MAX_REFINEMENT, limit_of, steps_of
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
+from raflora.common.secure_aggregation.wide_sum import statistics_roster
 
 # These define a secure sum's words, so no recipe can change them.
 _PEAK = 2.0  # the range for Muon's slices, over the bound on their root mean square
@@ -64,9 +69,16 @@ def core_refinement(plan: TrainingPlan, steps: int) -> int:
     return min(int(_core_limit(plan, steps) / _core_limit(plan, _SHORT_STEPS)), MAX_REFINEMENT)
 
 
-def summed_core_limit(roster: Roster) -> float:
-    """Return the clipping limit for what a member adds for a core, which may be its product with the input moments."""
-    return roster.core_limit * (LARGEST if roster.sums_moments else 1.0)
+def core_sum_of(roster: Roster, spec: AdapterSpec) -> CoreSum:
+    """Return how the cores of updates with this spec are summed."""
+    return (MomentSum if roster.sums_moments else CoreSum)(roster, spec)
+
+
+def exchange_roster(attempt: Attempt, members: Sequence[Member], min_organisations: int, bases_rank: int) -> Roster:
+    """Return the roster of an exchange or a noised sum. `bases_rank` is the global rank if it gives the bases, or 0."""
+    if bases_rank:
+        return sketch_roster(attempt, members, bases_rank, min_organisations)
+    return statistics_roster(attempt, members, min_organisations)
 
 
 def steps_in(plan: TrainingPlan, num_examples: int) -> int:

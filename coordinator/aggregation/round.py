@@ -26,6 +26,7 @@ from raflora.coordinator.aggregation.merge import AggregationResult, MapFunction
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.momentum import Momentum
 from raflora.coordinator.aggregation.site_updates import SiteUpdate, SiteUpdates, with_clipping
+from raflora.coordinator.moments_and_sketches.moment_merge import UpdatesWithMoments
 
 _LAYOUTS_KEPT = 64  # more distinct ranks than a federation has; bounds the cache
 
@@ -124,11 +125,8 @@ def merge_of(job: AggregationJob, run: MapFunction = map) -> RoundMerge:
             return ChangeFile(entry.scaling, RowFile(entry.path, change_layouts[entry.rank], entry.client_id))
         return UpdateFile(entry.scaling, entry.client_id, entry.path, job.layout_of(entry))
 
-    sites = [
-        SiteUpdate(e.client_id, content_of(e), e.rank, e.num_examples, e.steps, e.core_steps, e.has_moments)
-        for e in job.inputs
-    ]
-    inputs = SiteUpdates(sites, has_cores=bool(job.cores))
+    sites = [SiteUpdate(e.client_id, content_of(e), e.rank, e.num_examples, e.steps, e.core_steps) for e in job.inputs]
+    inputs = _inputs_of(sites, bool(job.cores), frozenset(e.client_id for e in job.inputs if e.has_moments))
     previous = StoredAdapter(job.previous, _layout(job.previous_spec, job.global_rank, WireDtype.FLOAT32))
     merge = RoundMerge(previous, inputs, job.options, job.levels, job.momentum, job.balances and inputs.has_cores)
     return merge if job.rule is None else with_clipping(merge, inputs, job.rule, run)
@@ -153,7 +151,8 @@ def aggregate_adapters(
     for update in updates:
         if _shapes_of(update.adapter) != shapes:
             raise AdapterMismatch(f"{update.client_id}: its modules or tensors differ from the global adapter's")
-    inputs = SiteUpdates([_site_update(update) for update in updates], has_cores)
+    senders = frozenset(update.client_id for update in updates if update.moments)
+    inputs = _inputs_of([_site_update(update) for update in updates], has_cores, senders)
     merge = RoundMerge(previous, inputs, options, tuple(levels), momentum, balances and has_cores)
     return (merge if rule is None else with_clipping(merge, inputs, rule, map)).run(run)
 
@@ -171,6 +170,11 @@ def blas() -> ThreadpoolController:
     return ThreadpoolController()
 
 
+def _inputs_of(sites: Sequence[SiteUpdate], has_cores: bool, senders: frozenset[str]) -> SiteUpdates:
+    """`senders` are the sites whose updates hold input moments."""
+    return UpdatesWithMoments(sites, has_cores, senders=senders) if senders else SiteUpdates(sites, has_cores)
+
+
 def _site_update(update: EffectiveUpdate) -> SiteUpdate:
     adapter = update.adapter
     held = HeldUpdate(update.scaling, adapter.modules, {**adapter.tensors, **update.moments})
@@ -181,7 +185,6 @@ def _site_update(update: EffectiveUpdate) -> SiteUpdate:
         num_examples=update.num_examples,
         steps=update.steps,
         core_steps=update.core_steps,
-        has_moments=bool(update.moments),
     )
 
 

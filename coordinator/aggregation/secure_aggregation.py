@@ -19,18 +19,16 @@ from raflora.common.errors import CorruptTransfer, InvalidRequest
 from raflora.common.lora.adapter import CORE, Adapter, AdapterSpec, Array, Factors
 from raflora.common.lora.codec import StoredAdapter, name_of_lora_A, name_of_lora_B
 from raflora.common.lora.core_matrix import name_of_core, slice_core_names
-from raflora.common.moments_and_sketches.moments import LARGEST, core_from_means, name_of_moments, with_moments
-from raflora.common.recipe.families import layer_factor
 from raflora.common.secure_aggregation import crypto
 from raflora.common.secure_aggregation.messages import RevealedShares, open_segments
 from raflora.common.secure_aggregation.narrow_words import MAX_BOUND, MIN_BOUND, headroom_of, rounding_error
-from raflora.common.secure_aggregation.quantization import Numbers, Words, from_words
+from raflora.common.secure_aggregation.quantization import Words, from_words
 from raflora.common.secure_aggregation.roster import Member, Roster
 from raflora.common.secure_aggregation.shamir import recover
-from raflora.common.secure_aggregation.training_roster import summed_core_limit
-from raflora.common.secure_aggregation.vectors import METERS, Piece, pieces_of, segment_words
+from raflora.common.secure_aggregation.training_roster import core_sum_of
+from raflora.common.secure_aggregation.vectors import METERS, pieces_of, segment_words
 from raflora.common.secure_aggregation.wide_sum import WideWords
-from raflora.common.system.threads import in_threads, single_threaded_blas
+from raflora.common.system.threads import in_threads
 from raflora.coordinator.aggregation.clipping import Clipping
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.merge import AggregationResult, RoundMerge
@@ -148,13 +146,12 @@ def dequantized(
     All of these are in 16-bit words, of which each value of a wide core takes two.
     """
     _check_opens(roster, arrived)
-    moments = {name_of_moments(module.name): module.name for module in spec.modules if roster.sums_moments}
-    spec = with_moments(spec, global_rank) if moments else spec
+    cores = core_sum_of(roster, spec)
+    wide = slice_core_names((m.name for m in spec.modules), cores.names) if roster.has_wide_cores else frozenset()
+    spec = cores.spec
     changes = {tensor.name: np.zeros((1, prod(tensor.shape))) for tensor in spec.tensors}
     factors: list[SummedPiece] = []
-    cores = slice_core_names((module.name for module in spec.modules), changes)
     of_cores = sum(weight for name, weight in roster.core_weights.items() if name in arrived) or inf
-    wide = cores if roster.has_wide_cores else frozenset()
     offset = 0
     meters = np.zeros(len(METERS))
     members = len(roster.members)
@@ -171,38 +168,25 @@ def dequantized(
                 if piece.is_factor:
                     factors.append(SummedPiece(piece, words[at : at + size], roster, segment, sent))
                 else:
-                    weight = of_cores if piece.name in cores or piece.name in moments else sent
-                    changes[piece.name][:] = _numbers_of(words[at : at + size], piece, roster, cores, moments) / weight
+                    is_core = piece.name in cores.names
+                    limit, refinement = cores.range_of(piece.name) if is_core else (roster.limit, 1)
+                    summed = from_words(words[at : at + size], limit=limit, members=members, refinement=refinement)
+                    changes[piece.name][:] = summed / (of_cores if is_core else sent)
                 at += size
             for place, limit in enumerate(METERS if segment == 0 else ()):
                 meters[place] = from_words(words[at + place :][:1], limit=limit, members=members)[0]
         offset += count
-    with single_threaded_blas():
-        for name, module_name in moments.items():
-            products = changes[name_of_core(module_name)].reshape(global_rank, -1)
-            changes[name_of_core(module_name)] = core_from_means(products, changes.pop(name))
+    changes = cores.merged(changes)
     cut, train_loss, reporting_weight = map(float, meters)
     loss = train_loss / reporting_weight if reporting_weight > 0.0 else None
     cut /= sum(roster.clipping_weights[name] for name in arrived)
-    lacks_cores = bool(cores) and of_cores == inf
+    lacks_cores = bool(cores.names) and of_cores == inf
     next_bounds = _next_bounds(roster, arrived, factors)
     is_coarse = is_narrow and any(rounding_error(each, members) > 1 for each in _open_weights(roster, arrived).values())
     senders = tuple(map(roster.member, sorted(arrived)))
     return MaskedSum(
         SummedChanges.of(changes, factors, global_rank), cut, loss, senders, lacks_cores, next_bounds, is_coarse
     )
-
-
-def _numbers_of(
-    words: Words, piece: Piece, roster: Roster, cores: Collection[str], moments: Collection[str]
-) -> Numbers:
-    members = len(roster.members)
-    if piece.name in cores:
-        limit = summed_core_limit(roster) * layer_factor(piece.name)
-        return from_words(words, limit=limit, members=members, refinement=roster.core_refinement)
-    if piece.name in moments:
-        return from_words(words, limit=LARGEST, members=members)
-    return from_words(words, limit=roster.limit, members=members)
 
 
 def _next_bounds(roster: Roster, arrived: Collection[str], factors: Sequence[SummedPiece]) -> tuple[float, ...]:

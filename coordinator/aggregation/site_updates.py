@@ -11,7 +11,6 @@ from raflora.common.errors import NotFinite
 from raflora.common.lora.adapter import Adapter, Array, Factors
 from raflora.common.lora.codec import module_in, tensor_in
 from raflora.common.lora.core_matrix import name_of_core, slice_and_core_spec, slice_core_names
-from raflora.common.moments_and_sketches.moments import merged_core, name_of_moments
 from raflora.common.system.threads import single_threaded_blas
 from raflora.coordinator.aggregation.checks import check_shapes
 from raflora.coordinator.aggregation.clipping import (
@@ -43,7 +42,6 @@ class SiteUpdate:
     num_examples: int
     steps: int
     core_steps: float
-    has_moments: bool
 
 
 @dataclass(frozen=True)
@@ -76,7 +74,7 @@ class SiteUpdates:
         """See RoundInputs."""
         if not isinstance(self.sites[0].content, HeldUpdate):
             return self
-        tensors = name_of_core(module), name_of_moments(module)
+        tensors = self._tensors_of(module)
         return replace(self, sites=[replace(site, content=site.content.only(module, tensors)) for site in self.sites])
 
     def participation(self, levels: tuple[int, ...]) -> Participation:
@@ -93,13 +91,18 @@ class SiteUpdates:
         largest = max(range(len(self.sites)), key=partial(_size_of, module.updates))
         return f"the largest update is {self.sites[largest].client_id}'s"
 
+    def _tensors_of(self, module: str) -> tuple[str, ...]:
+        return (name_of_core(module),)
+
     def _core(self, module: str) -> Array:
-        cores = self._clipped(name_of_core(module), _NO_CORE)
-        weights = [site.num_examples / site.core_steps for site in self.sites]
-        if not any(site.has_moments for site in self.sites):
-            return _average(cores, weights)
-        moments = (site.content.tensor(name_of_moments(module)) if site.has_moments else None for site in self.sites)
-        return merged_core(zip(weights, cores, moments, strict=True))
+        return _average(self._cores(module), self._core_weights)
+
+    def _cores(self, module: str) -> Iterator[Array]:
+        return self._clipped(name_of_core(module), _NO_CORE)
+
+    @property
+    def _core_weights(self) -> list[float]:
+        return [site.num_examples / site.core_steps for site in self.sites]
 
     def _clipped(self, name: str, previous: Array) -> Iterator[Array]:
         for site in self.sites:

@@ -8,8 +8,6 @@ from raflora.coordinator.federation.rules import Rules
 from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, State
 
 NO_NAME = ""  # replaces the ID of a withdrawn client in its evaluations
-SECOND_SUM = "a second secure sum of head statistics would reveal those of the removed site"
-_SECOND_SKETCH_SUM = "a second secure sum of basis sketches could reveal a site's own"
 
 
 @dataclass(frozen=True)
@@ -71,7 +69,7 @@ def with_retraining(state: State, retraining: Retraining) -> State:
     head = state.head
     if head is not None and retraining.dropped_head:
         is_secure = state.known_rules.masks_updates
-        failure = (_SECOND_SKETCH_SUM if state.known_rules.has_data_bases else SECOND_SUM) * is_secure
+        failure = state.known_rules.exchange_kind.second_sum * is_secure
         head = Head(exchanges=head.exchanges, is_trained=is_secure, failure=failure)
     elif head is not None and retraining.start_digest:  # as if it were late, so that it is computed again
         head = replace(head, after_round=max(1, head.after_round)).back_at(0)
@@ -101,10 +99,5 @@ def _without_assignment(state: State, client_id: str) -> State:
 
 def describe_dropped_head(rules: Rules) -> str:
     """Say what replaces a head, or bases from the data, that held a removed site's data."""
-    if rules.has_data_bases:
-        if rules.masks_updates:
-            return f"the bases start at random, because {_SECOND_SKETCH_SUM}"
-        return "the bases are estimated again from the other sites' sketches"
-    if rules.masks_updates:
-        return f"the head is trained with the adapter, because {SECOND_SUM}"
-    return "the head is computed again from the other sites' statistics"
+    kind = rules.exchange_kind
+    return f"{kind.instead}, because {kind.second_sum}" if rules.masks_updates else kind.repeated

@@ -6,6 +6,7 @@ from math import ceil
 
 from raflora.common.modes import Protection
 from raflora.common.recipe.versions import FIRST
+from raflora.coordinator.federation.exchange_kinds import BASES, HEAD, ExchangeKind
 from raflora.coordinator.federation.schedule import Training
 
 
@@ -106,7 +107,7 @@ class Rules:
     sums_reports: bool = False  # an evaluation also goes through the steps of `MaskedStep`
     epsilon: float | None = None  # proposed by a private federation, in which every task is a noised sum
     head_queries: tuple[str, ...] = ()  # its head takes one exchange for each of these
-    has_data_bases: bool = False  # the one exchange is of basis sketches, and gives the initial adapter's directions
+    has_data_bases: bool = False  # the one exchange gives the initial adapter's directions, and no head
     timing: Timing | None = None
     planning: Planning | None = None
     scores_answers: bool = False  # see transitions/audits.py
@@ -122,9 +123,9 @@ class Rules:
         return self.timing.finish_in_seconds if self.timing else 0.0
 
     @property
-    def exchanged(self) -> str:
-        """What the clients upload in an exchange, for messages."""
-        return "basis sketches" if self.has_data_bases else "head statistics"
+    def exchange_kind(self) -> ExchangeKind:
+        """What the clients upload in an exchange, and what for."""
+        return BASES if self.has_data_bases else HEAD
 
     @property
     def protection(self) -> Protection:

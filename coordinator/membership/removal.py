@@ -24,7 +24,7 @@ class RetainedContributions:
     rounds: tuple[int, ...]  # rounds whose adapter includes an update from the client
     evaluations: tuple[int, ...]  # rounds whose mean includes an evaluation from the client
     is_in_head: bool = False  # its statistics are in the closed-form head
-    is_in_bases: bool = False  # its sketch is in the directions of the initial adapter
+    is_in_bases: bool = False  # the directions of the initial adapter come from its data
 
 
 @dataclass(frozen=True)

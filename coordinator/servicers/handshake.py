@@ -9,10 +9,8 @@ import time
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.reports.quantities import (
     ANSWER_SUMS,
-    BASIS_SKETCH,
     CLASS_COUNTS,
     HEAD_STATISTICS,
-    INPUT_MOMENTS,
     KNOWN_FACTS,
     LOSS_SPREAD,
     QUANTITIES,
@@ -75,7 +73,7 @@ def handshake_response(
 
 def wanted_sums(config: CoordinatorConfig) -> list[str]:
     """Return the names of the quantities that this federation adds up, except those with a field of their own."""
-    by_settings = {INPUT_MOMENTS: config.adapter.merges_by_moments, BASIS_SKETCH: config.adapter.has_data_bases}
+    by_settings = config.adapter.asked_quantities
     by_settings |= dict.fromkeys((ANSWER_SUMS, LOSS_SPREAD), scores_answers(config))
     by_settings |= dict.fromkeys((KNOWN_FACTS, RIGHT_REPLIES), counts_facts(config))
     possible = quantities_of(config.model.task, config.aggregation.protection)

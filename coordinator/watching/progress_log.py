@@ -117,7 +117,7 @@ def _log_head(before: State, state: State) -> None:
         log.warning("exchange of head statistics failed; training goes on", why=head.failure)
     if state.exchange is not None and head.exchanges != was.exchanges:
         asked = [assignment.client_id for assignment in state.exchange.assignments]
-        log.info(f"collecting {state.known_rules.exchanged}", before_round=state.round + 1, clients=asked)
+        log.info(f"collecting {state.known_rules.exchange_kind.uploads}", before_round=state.round + 1, clients=asked)
 
 
 def _log_rounds(before: State, state: State) -> None:

@@ -59,5 +59,5 @@ def _secure_sum(manifest: Manifest, sketches: Sequence[tuple[SimulatedClient, Ad
     rank = manifest.adapter.global_rank
     members = [Member(c.client_id, c.client_id, c.rank, c.num_examples, 1.0, b"", b"") for c, _ in sketches]
     roster = sketch_roster(Attempt("", 0, 1), members, rank, manifest.aggregation.min_organisations)
-    kept = {c.client_id: KeptTraining.of_sketch(sketch, manifest.sketch_layout(c.rank)) for c, sketch in sketches}
+    kept = {c.client_id: KeptTraining(None, sketch, manifest.sketch_layout(c.rank)) for c, sketch in sketches}
     return sum_words(roster, kept, AdapterSpec(manifest.spec.modules), rank)

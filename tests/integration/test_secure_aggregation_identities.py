@@ -13,9 +13,9 @@ from masking_sites import RANKS, at_work, masking, stored
 from raflora.common.auth.certificates import read_certificate
 from raflora.common.errors import InvalidRequest
 from raflora.common.secure_aggregation.crypto import new_key, public_of
-from raflora.common.secure_aggregation.messages import Offer, read_offer
+from raflora.common.secure_aggregation.messages import Offer, member_of, read_offer
 from raflora.common.secure_aggregation.roster import Attempt
-from raflora.common.secure_aggregation.signatures import member_of, sign_offer, signer_of
+from raflora.common.secure_aggregation.signatures import sign_offer, signer_of
 from raflora.worker.agent.auth.certificates import identity_in
 from raflora.worker.policy_config import SitePolicy
 

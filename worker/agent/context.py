@@ -1,6 +1,7 @@
 """State shared by a worker's tasks: the terms fixed when it joined, and its connections and services."""
 
 import asyncio
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cached_property
@@ -14,8 +15,8 @@ from raflora.common.modes import Protection, TrainedParts
 from raflora.common.moments_and_sketches.moments import with_moments
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
+from raflora.common.reports.quantities import BASIS_SKETCH, INPUT_MOMENTS, QUANTITIES
 from raflora.common.telemetry.trackers import Trackers
-from raflora.worker.agent.messages import Task, TaskKind
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.agent.telemetry.metrics import WorkerMetrics
 from raflora.worker.agent.telemetry.tracking import CurveLogger
@@ -67,15 +68,13 @@ class JoinTerms:
     extra_core_rank: int = 0  # rank of the core matrix trained in addition to the slice; 0: none
     statistics_layer: OutputLayer | None = None  # None: this site offered no head statistics
     class_counts: CountsStatus | None = None  # as in ReportOffer
-    sums: tuple[str, ...] = ()  # the offered quantities that come with an evaluation in a format that all share
+    offered: Mapping[str, bool] = field(default_factory=dict)  # by the name of each quantity that is asked for
     sums_reports: bool = False  # as in HandshakeResult
     is_summing: bool = False  # evaluations leave this site only in secure sums
     summary: DataSummary | None = None  # what it adds to each of them
     scale: TargetRange | None = None  # of a regression's metrics in them
     has_noised_sums: bool = False  # the federation is private
     noised_counts: tuple[int, int] | None = None  # of the training and the test split; None: the counts get no noise
-    sends_moments: bool | None = None  # with each update; None: the federation asks for no input moments
-    sends_sketch: bool = False  # this site offered a basis sketch
     is_warm: bool = False  # the federation started from a trained adapter
     freezes_token_layers: bool = False  # whatever a task's plan says
     token_layers: frozenset[str] | None = None  # as in Loaded
@@ -96,9 +95,30 @@ class JoinTerms:
         """What this site trains."""
         return TrainedParts.of(trains_core=self.trains_core, has_extra_core=self.extra_core_rank > 0)
 
-    def is_sketch(self, task: Task) -> bool:
-        """Return whether a task asks for a basis sketch. A federation has these or head statistics, never both."""
-        return task.kind is TaskKind.STATISTICS and self.sends_sketch
+    @property
+    def sums(self) -> tuple[str, ...]:
+        """The offered quantities that come with an evaluation in a format that all share."""
+        return tuple(name for name, is_sent in self.offered.items() if is_sent and QUANTITIES[name].size)
+
+    @property
+    def sends_moments(self) -> bool:
+        """Whether each update also holds input moments."""
+        return self.offered.get(INPUT_MOMENTS.name, False)
+
+    @property
+    def gives_bases(self) -> bool:
+        """Whether this site offered a basis sketch. A federation has these or head statistics, never both."""
+        return self.offered.get(BASIS_SKETCH.name, False)
+
+    @property
+    def exchanged(self) -> str:
+        """What this site uploads in an exchange, for messages; empty if it offered nothing."""
+        return "basis sketches" if self.gives_bases else "head statistics" if self.statistics_layer else ""
+
+    @property
+    def allows_replicas(self) -> bool:
+        """Whether a federation with these terms can transfer changes."""
+        return self.trained_parts is not TrainedParts.CORE and not self.sends_moments
 
     def layout(self, rank: int) -> Layout:
         """Return the file layout of a slice of this rank."""

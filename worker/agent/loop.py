@@ -45,7 +45,7 @@ from raflora.common.lora.codec import WireDtype
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
-from raflora.common.reports.quantities import BASIS_SKETCH, HEAD_STATISTICS, INPUT_MOMENTS, QUANTITIES
+from raflora.common.reports.quantities import HEAD_STATISTICS, QUANTITIES
 from raflora.common.reports.vectors import scale_of
 from raflora.common.secure_aggregation.roster import MIN_BATCHES, MaskedStep
 from raflora.common.system.file_stamp import NO_FILE
@@ -281,8 +281,8 @@ class Agent:
         max_rank = min(config.rank_in(handshake.model.global_rank), spec.largest_rank)
         counts = await self._count(handshake, config, loaded)
         told = replace(loaded, num_examples=counts.train, num_test_examples=counts.test) if counts else loaded
-        sends_sketch = BASIS_SKETCH.name in offer.sent
-        profile = _profile_of(settled, told, max_rank, sends_statistics=bool(layer or sends_sketch), of_sums=is_private)
+        exchanges = bool(layer) or any(QUANTITIES[name].gives_bases for name in offer.sent)
+        profile = _profile_of(settled, told, max_rank, sends_statistics=exchanges, of_sums=is_private)
         profile = replace(profile, min_round_examples=policy.min_round_examples(config, handshake))
         profile = replace(profile, batched_examples=loaded.batched_examples if config.policy.privacy is None else 0)
         profile = replace(profile, scores_answers=will_score(offer, config.policy, loaded, is_private=is_private))
@@ -315,15 +315,13 @@ class Agent:
             extra_core_rank=handshake.extra_core_rank,
             statistics_layer=layer,
             class_counts=offer.counts,
-            sums=tuple(name for name in offer.sent if QUANTITIES[name].size),
+            offered={one.name: one.name in offer.sent for one in offer.statuses},
             sums_reports=handshake.sums_reports,
             is_summing=sums,
             summary=summed,
             scale=scale_of(handshake.model.task, handshake.model.labels) if sums else None,
             has_noised_sums=is_private,
             noised_counts=(counts.train, counts.test) if counts else None,
-            sends_moments=INPUT_MOMENTS.name in offer.sent if INPUT_MOMENTS in offer.statuses else None,
-            sends_sketch=sends_sketch,
             sends_retention=has_retention,
             is_warm=bool(handshake.initial_adapter_digest),
             freezes_token_layers=policy.freezes_token_layers(config.policy, handshake),

@@ -119,7 +119,7 @@ def roll_back(state: State, request: RollBack, now: float) -> Decision:
         raise InvalidRequest(f"the adapter of round {request.number} may hold data of a site that has been removed")
     if state.exchange is not None:
         raise InvalidRequest(
-            f"{state.known_rules.exchanged} are being exchanged; roll back once the next round has opened"
+            f"{state.known_rules.exchange_kind.uploads} are being exchanged; roll back once the next round has opened"
         )
     change = rollback_to(state, request.number, _training_after(state, target, request.initial))
     event = RolledBack(replace(change, sentence=f"the operator {change.sentence}"), now, kept=request.kept)
@@ -133,7 +133,7 @@ def retrain(state: State, request: Retrain, now: float) -> Decision:
     opened = state.open
     if state.exchange is not None:
         raise InvalidRequest(
-            f"{state.known_rules.exchanged} are being exchanged; try again once the next round has opened"
+            f"{state.known_rules.exchange_kind.uploads} are being exchanged; try again once the next round has opened"
         )
 
     def is_clean(number: int) -> bool:

@@ -16,7 +16,7 @@ from raflora.coordinator.federation.workload import evaluation_seconds_left
 
 ProgressTimes: TypeAlias = Callable[[str], float]  # when a client last made progress, on the federation's clock
 
-_SAMPLE_SHARE = 0.01  # of the time for all rounds, for a sketch or for one evaluation
+_SAMPLE_SHARE = 0.01  # of the time for all rounds, for the exchange of the bases or for one evaluation
 _MOST_OVERHEAD = 0.5  # of a round's time; a single slow evaluation must not leave the next round without training
 
 
@@ -58,9 +58,9 @@ def may_resume(state: State, opened: OpenRound, assignment: Assignment) -> bool:
 def time_limit_of(state: State, opened: OpenRound, now: float) -> float:
     """Return the time for a task: for training and its upload, or for a sample. Infinite if nothing is cut short."""
     rules = state.known_rules
-    is_sketch = opened.kind is Kind.STATISTICS and rules.has_data_bases
+    gives_bases = opened.kind is Kind.STATISTICS and rules.has_data_bases
     is_evaluation = opened.kind is Kind.EVALUATE and not opened.quantity
-    if rules.planning is None or not (is_sketch or is_evaluation):
+    if rules.planning is None or not (gives_bases or is_evaluation):
         return upload_by(state, opened) - now
     began_at = state.history[0].opened_at if state.history else opened.opened_at
     share = _SAMPLE_SHARE * (state.finish_at - began_at) if state.finish_at else inf

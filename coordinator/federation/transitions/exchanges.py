@@ -48,7 +48,7 @@ def exchange_before_round(state: State, now: float) -> RoundOpened | ExchangeFai
         return (
             None
             if state.freezes_head and not state.head_query
-            else exchange_failed(state, f"{shortfall} {rules.exchanged}", now)
+            else exchange_failed(state, f"{shortfall} {rules.exchange_kind.uploads}", now)
         )
     cohort = tuple((client.client_id, client.rank) for client in asked)
     return RoundOpened(Kind.STATISTICS, EXCHANGE, head.exchanges + 1, now, now + rules.round_deadline_seconds, cohort)
@@ -129,7 +129,7 @@ def _shortfall_of_step(state: State, opened: OpenRound) -> str:
     if opened.tally.done and not state.known_rules.masks_updates:
         return ""
     done = (state.clients[a.client_id] for a in opened.assignments if a.is_done and not a.is_failed)
-    return _shortfall(state, done, f"sent {state.known_rules.exchanged}")
+    return _shortfall(state, done, f"sent {state.known_rules.exchange_kind.uploads}")
 
 
 def _waits_for_the_lost(state: State, opened: OpenRound) -> bool:

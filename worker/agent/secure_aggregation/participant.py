@@ -6,7 +6,7 @@ The calls block and never contact the coordinator. docs/reference/protocol.md de
 import json
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
@@ -14,7 +14,7 @@ from pathlib import Path
 import structlog
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.moments_and_sketches.basis_sketch import sketch_roster
+from raflora.common.reports.quantities import INPUT_MOMENTS
 from raflora.common.secure_aggregation.crypto import public_of
 from raflora.common.secure_aggregation.messages import (
     BALANCES_SITES,
@@ -27,14 +27,19 @@ from raflora.common.secure_aggregation.messages import (
     KNOWS_WIDE_CORES,
     NEEDS_CONFIRMATION,
     Offer,
+    member_of,
     read_offer,
 )
-from raflora.common.secure_aggregation.quantization import MAX_MEMBERS, Numbers, usual_change
+from raflora.common.secure_aggregation.quantization import MAX_MEMBERS, Numbers
 from raflora.common.secure_aggregation.report_roster import report_attempt, report_roster
 from raflora.common.secure_aggregation.roster import Attempt, Roster
-from raflora.common.secure_aggregation.signatures import has_confirmed, member_of, sign_arrivals, sign_offer, signer_of
-from raflora.common.secure_aggregation.training_roster import steps_in, training_roster, with_narrow_words
-from raflora.common.secure_aggregation.wide_sum import statistics_attempt, statistics_roster
+from raflora.common.secure_aggregation.signatures import has_confirmed, sign_arrivals, sign_offer, signer_of
+from raflora.common.secure_aggregation.training_roster import (
+    exchange_roster,
+    training_roster,
+    with_narrow_words,
+)
+from raflora.common.secure_aggregation.wide_sum import statistics_attempt
 from raflora.common.system.digests import digest_of_file
 from raflora.common.transport.channel import Pem
 from raflora.worker.agent.guard import policy
@@ -83,7 +88,8 @@ class Participant:
     task: Task
     asked: MaskedTask
     has_cores: bool = False  # the federation trains core matrices with the slices
-    sketches_rank: int = 0  # in an exchange of basis sketches, the global rank
+    bases_rank: int = 0  # as in `exchange_roster`
+    offered: Mapping[str, bool] = field(default_factory=dict)  # as in JoinTerms
     holdings: str = ""  # in an evaluation, the parts that this site offers after its plan
     clock: Callable[[], float] = time.time  # for the dates of the members' certificates
     freezes_token_layers: bool = False
@@ -122,19 +128,16 @@ class Participant:
         trained_cores: bool = True,
         has_loss: bool = True,
         noise: float = 0.0,
-        has_moments: bool | None = None,
     ) -> bytes:
-        """Return the public keys offered for this update. Raises PolicyRefused if the site was already in this sum.
-
-        `has_moments` is None unless the federation merges cores by input moments.
-        """
+        """Return the public keys offered for this update. Raises PolicyRefused if the site was already in this sum."""
         kept = record.begin(self.state_dir, self.attempt, self.client_id, update)
         keys = public_of(kept.channel_key), public_of(kept.mask_key)
         plan = self.plan + self.holdings
-        omits_step_weights = self.task.kind is TaskKind.TRAIN and self.task.plan.omits_step_weights
-        if has_moments is not None or omits_step_weights:
+        is_training = self.task.kind is TaskKind.TRAIN
+        has_moments = self.offered.get(INPUT_MOMENTS.name) if self.task.sum_request is None else None
+        if is_training and (has_moments is not None or self.task.plan.omits_step_weights):
             plan += KNOWS_MOMENTS + HAS_MOMENTS * bool(has_moments) + KNOWS_WIDE_CORES * self.asked.offers_wide_cores
-        if self.task.kind is TaskKind.TRAIN and self.task.sum_request is None:
+        if is_training and self.task.sum_request is None:
             plan += KNOWS_TOKEN_LAYERS * (self.token_layers is not None)
             plan += FREEZES_TOKEN_LAYERS * self.freezes_token_layers
             plan += HAS_STEP_WEIGHTS * self.task.plan.has_step_weights
@@ -152,10 +155,6 @@ class Participant:
                 offer = replace(offer, plan=offer.plan + CONFIRMS)
             offer = sign_offer(offer, self.attempt, self.client_id, tls_credentials.certificate, tls_credentials.key)
         return offer.to_bytes()
-
-    def usual_change(self, num_examples: int) -> float:
-        """Return the typical size of the change after training on `num_examples` examples."""
-        return usual_change(self.task.plan.learning_rate, steps_in(self.task.plan, num_examples))
 
     def share(self) -> bytes:
         """Return the Shamir shares of this site's secrets, encrypted for the members of the roster."""
@@ -267,10 +266,8 @@ class Participant:
         check_distinct_keys(self.policy, members)
         if self.task.kind is TaskKind.EVALUATE:
             return report_roster(self.attempt, members, plans, self.asked.min_organisations)
-        if self.sketches_rank:
-            return sketch_roster(self.attempt, members, self.sketches_rank, self.asked.min_organisations)
         if self.task.kind is TaskKind.STATISTICS or self.task.sum_request is not None:
-            return statistics_roster(self.attempt, members, self.asked.min_organisations)
+            return exchange_roster(self.attempt, members, self.asked.min_organisations, self.bases_rank)
         fewest = self.asked.min_organisations
         roster = training_roster(self.attempt, members, self.task.plan, fewest, has_cores=self.has_cores)
         return with_narrow_words(roster, self.task.transfer.change_bounds if self.task.transfer else ())

@@ -21,22 +21,13 @@ from raflora.common.lora.codec import (
     tensor_in,
 )
 from raflora.common.lora.core_matrix import name_of_core, slice_core_names
-from raflora.common.moments_and_sketches.moments import (
-    LARGEST,
-    MOMENTS,
-    name_of_moments,
-    triangle_of,
-    weighting_of,
-    with_moments,
-    without_moments,
-)
 from raflora.common.recipe.families import layer_factor
 from raflora.common.recipe.versions import Recipe
 from raflora.common.secure_aggregation.crypto import MaskStream
 from raflora.common.secure_aggregation.narrow_words import to_narrow_words
 from raflora.common.secure_aggregation.quantization import WORD_BYTES, Numbers, Words, to_words
 from raflora.common.secure_aggregation.roster import Roster
-from raflora.common.secure_aggregation.training_roster import summed_core_limit
+from raflora.common.secure_aggregation.training_roster import core_sum_of
 from raflora.common.secure_aggregation.vectors import METERS, segment_words, tensors_in_order, wide_core_bytes
 from raflora.common.secure_aggregation.wide_sum import to_wide_words
 from raflora.common.system.threads import in_threads, single_threaded_blas
@@ -53,8 +44,8 @@ class KeptTraining:
     slice: Path | Adapter | None  # as received; None: the changes are the update itself
     update: Path | Adapter
     layout: Layout  # of the slice
-    scaling: float
-    train_loss: float | None  # None: the site withholds its loss
+    scaling: float = 1.0
+    train_loss: float | None = None  # None: the site withholds its loss
     usual: float = 0.0  # the typical root mean square of the changes
     max_change: float = 0.0  # clipping threshold, as a multiple of `usual`; 0: no clipping
     freezes_head: bool = False
@@ -63,15 +54,12 @@ class KeptTraining:
     unclipped_change: float = 0.0  # see `adapter_steps.unclipped_change`
     omitted_modules: frozenset[str] = frozenset()  # their factors and cores count as unchanged
 
-    @classmethod
-    def of_sketch(cls, sketch: Path | Adapter, layout: Layout) -> "KeptTraining":
-        """Return a basis sketch as the changes of a training that started from zero."""
-        return cls(None, sketch, layout, scaling=1.0, train_loss=None)
-
     @cached_property
     def spec(self) -> AdapterSpec:
-        """The spec of the update, without any input moments."""
-        return without_moments((self.update_layout or self.layout).spec)
+        """The spec of what was trained: the slice and its core matrices."""
+        spec = (self.update_layout or self.layout).spec
+        trained = self.cores | {tensor.name for tensor in self.layout.spec.tensors}
+        return AdapterSpec(spec.modules, tuple(tensor for tensor in spec.tensors if tensor.name in trained))
 
     @cached_property
     def core_rank(self) -> int:
@@ -81,7 +69,8 @@ class KeptTraining:
     @cached_property
     def cores(self) -> frozenset[str]:
         """The names of the core matrices that were trained with the slice."""
-        return slice_core_names((m.name for m in self.spec.modules), (t.name for t in self.spec.tensors))
+        spec = (self.update_layout or self.layout).spec
+        return slice_core_names((m.name for m in spec.modules), (t.name for t in spec.tensors))
 
 
 class _Changes:
@@ -95,7 +84,7 @@ class _Changes:
     def __init__(self, trained: KeptTraining, segments: Sequence[tuple[int, int]]) -> None:
         self._trained = trained
         self._began = None if trained.slice is None else _readable(trained.slice, trained.layout)
-        self._ended = _readable(trained.update, trained.update_layout or trained.layout)
+        self.ended = _readable(trained.update, trained.update_layout or trained.layout)
         self._clip_factors = np.ones(trained.layout.rank)  # one per rank index
         self._tensor_clip_factor = self._core_clip_factor = 1.0
         if trained.max_change:
@@ -104,26 +93,20 @@ class _Changes:
 
     def of_tensor(self, name: str) -> Numbers:
         """Return the change of a fully trained tensor, or a core matrix, which starts at zero."""
-        ended = tensor_in(self._ended, name).astype(np.float64)
+        ended = tensor_in(self.ended, name).astype(np.float64)
         if name in self._trained.cores:
             is_omitted = name.removesuffix(CORE) in self._trained.omitted_modules
             return np.zeros_like(ended) if is_omitted else self._core_clip_factor * ended
         return self._tensor_clip_factor * (ended if self._began is None else ended - tensor_in(self._began, name))
 
-    def weighting(self, module: str) -> Numbers:
-        """Return the matrix by which a module's core is weighted in a sum with input moments."""
-        trained = self._trained
-        has_moments = len((trained.update_layout or trained.layout).spec.tensors) > len(trained.spec.tensors)
-        return weighting_of(tensor_in(self._ended, name_of_moments(module)) if has_moments else None, trained.core_rank)
-
     def of_module(self, name: str, dtype: type[_Float]) -> tuple[NDArray[_Float], NDArray[_Float]]:
         """Return the changes of lora_A and lora_B. Only lora_B is multiplied by the site's scaling."""
         if self._began is None:
-            ended = module_in(self._ended, name)
+            ended = module_in(self.ended, name)
             return ended.lora_A.astype(dtype), ended.lora_B.astype(dtype)
-        began = self._ended if name in self._trained.omitted_modules else self._began
-        lora_A = change_of(name_of_lora_A(name), began, self._ended, dtype)
-        lora_B = change_of(name_of_lora_B(name), began, self._ended, dtype)
+        began = self.ended if name in self._trained.omitted_modules else self._began
+        lora_A = change_of(name_of_lora_A(name), began, self.ended, dtype)
+        lora_B = change_of(name_of_lora_B(name), began, self.ended, dtype)
         if self._trained.scaling != 1:
             lora_B *= self._trained.scaling
         if self._clip_factors.min() < 1.0:
@@ -162,7 +145,8 @@ class QuantizedUpdate:
 
     def __init__(self, trained: KeptTraining, roster: Roster, client_id: str) -> None:
         self.segments = roster.segments[: roster.segments_of(roster.member(client_id))]
-        self.spec = with_moments(trained.spec, trained.core_rank) if roster.sums_moments else trained.spec
+        self._cores = core_sum_of(roster, trained.spec)
+        self.spec = self._cores.spec
         self._trained = trained
         self._roster = roster
         self._client_id = client_id
@@ -215,24 +199,23 @@ class QuantizedUpdate:
     def _tensor_words(self, name: str) -> Words:
         roster = self._roster
         changes = self._changes
-        is_moments = roster.sums_moments and name.endswith(MOMENTS)
-        if name not in self._trained.cores and not is_moments:
+        if name not in self._cores.names:
             return self._words(changes.of_tensor(name), self._weights[0], roster.limit)
+        values = self._cores.summand(name, changes.of_tensor, changes.ended).reshape(-1)
+        limit, refinement = self._cores.range_of(name)
+        if name in self._trained.cores:
+            self._count_clipped(values, limit)
         weight = roster.core_weights[self._client_id]
         dither = f"{self._client_id}/{roster.attempt.round}/{name}"  # their range is far above their typical value
-        if is_moments:
-            triangle = triangle_of(changes.weighting(name.removesuffix(MOMENTS)))
-            return to_words(triangle, weight, limit=LARGEST, members=len(roster.members), dither=dither)
-        core = changes.of_tensor(name)
-        if roster.sums_moments:
-            core = core @ changes.weighting(name.removesuffix(CORE))
-        return self._words(core, weight, summed_core_limit(roster) * layer_factor(name), dither, roster.core_refinement)
+        return to_words(values, weight, limit=limit, members=len(roster.members), dither=dither, refinement=refinement)
 
-    def _words(self, changes: Numbers, weight: float, limit: float, dither: str = "", refinement: int = 1) -> Words:
-        self._count += changes.size
-        self._num_clipped += int(np.count_nonzero(np.abs(changes) > limit))
-        members = len(self._roster.members)
-        return to_words(changes.reshape(-1), weight, limit=limit, members=members, dither=dither, refinement=refinement)
+    def _words(self, changes: Numbers, weight: float, limit: float) -> Words:
+        self._count_clipped(changes, limit)
+        return to_words(changes.reshape(-1), weight, limit=limit, members=len(self._roster.members))
+
+    def _count_clipped(self, values: Numbers, limit: float) -> None:
+        self._count += values.size
+        self._num_clipped += int(np.count_nonzero(np.abs(values) > limit))
 
 
 def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Roster, sharers: frozenset[str]) -> bool:
@@ -246,12 +229,13 @@ def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Ros
     # A frozen head's sum would otherwise be the head update of a site that was told to train it. Nobody
     # can remove this noise, because the channel key is the only secret that is never shared.
     head_noise = [MaskStream(b"frozen head" + kept.channel_key, 0)] if trained.freezes_head else []
+    head = {tensor.name for tensor in trained.spec.tensors if not tensor.name.endswith(CORE)}
     target.unlink(missing_ok=True)  # some file systems flush a truncated and rewritten file immediately
     # A product can depend on the number of BLAS threads, and a restarted site must send the same bytes.
     with target.open("wb") as file, single_threaded_blas():
         for place, tensor, words in update.pieces():
             added, subtracted = masks[place]
-            for pad in (*added, *(head_noise if tensor and not tensor.endswith((CORE, MOMENTS)) else ())):
+            for pad in (*added, *(head_noise if tensor in head else ())):
                 pad.add_to(words)
             for pad in subtracted:
                 pad.subtract_from(words)

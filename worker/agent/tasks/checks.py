@@ -26,8 +26,6 @@ async def check_policy(site: TaskContext, protection: Protection) -> None:
     terms = site.terms
     await _check_egress_limits(site)
     validation.check_task(task)
-    if terms.is_sketch(task):  # the trainer takes its batch size from the plan
-        validation.check_plan(task.plan, "basis sketch:")
     _check_offered(site)
     policy.check_task(
         site.policy,
@@ -48,7 +46,7 @@ async def check_policy(site: TaskContext, protection: Protection) -> None:
             task,
             terms.min_organisations,
             site.num_reported_examples,
-            exchanged="basis sketches" if terms.is_sketch(task) else "head statistics",
+            exchanged=terms.exchanged,
             has_cursor=site.has_cursor,
         )
 
@@ -83,10 +81,8 @@ def _check_offered(site: TaskContext) -> None:
     """Raise PolicyRefused or TaskFailed if the task asks for values that the site did not offer when it joined."""
     task = site.task
     terms = site.terms
-    if task.kind is TaskKind.STATISTICS and terms.statistics_layer is None and not terms.sends_sketch:
-        raise PolicyRefused(
-            "site policy: head statistics or basis sketches are requested, but this site does not send any"
-        )
+    if task.kind is TaskKind.STATISTICS and not terms.exchanged:
+        raise PolicyRefused("site policy: statistics are requested, but this site does not send any")
     if task.kind is not TaskKind.EVALUATE:
         return
     if (quantity := REQUESTED.get(task.evaluation.method)) and quantity.name not in terms.sums:
@@ -101,7 +97,7 @@ def _replica_bytes(site: TaskContext) -> int:
     terms = site.terms
     if task.transfer is None:
         return 0
-    if task.lora_rank > terms.global_rank or terms.trained_parts is TrainedParts.CORE or terms.sends_moments:
+    if task.lora_rank > terms.global_rank or not terms.allows_replicas:
         raise AdapterMismatch(f"round {task.round}: the task has a replica, which this federation's terms rule out")
     return site.replicas.layout.size_bytes
 

@@ -91,7 +91,7 @@ class TaskRunner:
                 kind = TrainingWithMoments if self._site.terms.sends_moments else Training
                 return kind(self._site, self._pay_for_training)
             case TaskKind.STATISTICS:
-                return BasisSketch(self._site) if self._site.terms.sends_sketch else HeadStatistics(self._site)
+                return BasisSketch(self._site) if self._site.terms.gives_bases else HeadStatistics(self._site)
             case TaskKind.EVALUATE:
                 return _REQUESTED_KINDS.get(task.evaluation.method, SliceEvaluation)(self._site)
 

@@ -135,7 +135,6 @@ class SecureSender:
             summand.num_examples,
             trained_cores=summand.trained_cores,
             has_loss=summand.has_loss,
-            has_moments=self.site.terms.sends_moments if self.site.task.kind is TaskKind.TRAIN else None,
         )
         return _answer_release(self.site, keys)
 
@@ -323,7 +322,8 @@ def _participant(site: TaskContext, kind: type[_Participant]) -> _Participant:
         task=site.task,
         asked=_masked_task(site),
         has_cores=has_cores,
-        sketches_rank=site.terms.global_rank if site.terms.is_sketch(site.task) else 0,
+        bases_rank=site.terms.global_rank if site.terms.gives_bases and site.task.kind is TaskKind.STATISTICS else 0,
+        offered=site.terms.offered,
         freezes_token_layers=site.terms.freezes_token_layers,
         token_layers=site.terms.token_layers,
     )

@@ -9,6 +9,7 @@ from raflora.common.lora.codec import check_file, read_module
 from raflora.common.moments_and_sketches.basis_sketch import sketch_layout
 from raflora.common.reports.quantities import BASIS_SKETCH
 from raflora.common.secure_aggregation.wide_sum import statistics_attempt
+from raflora.worker.agent.guard import validation
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining
 from raflora.worker.agent.tasks.context import TaskContext
 from raflora.worker.agent.tasks.head_statistics import check_distinct
@@ -26,6 +27,7 @@ class BasisSketch(UploadKind):
     """An exchange of basis sketches."""
 
     def __init__(self, site: TaskContext) -> None:
+        validation.check_plan(site.task.plan, "basis sketch:")  # the trainer takes its batch size from the plan
         terms = site.terms
         self._site = site
         self._path = site.state_dir / _FILE
@@ -54,7 +56,7 @@ class BasisSketch(UploadKind):
         if not await asyncio.to_thread(self._path.exists):
             await self._collect()
         await asyncio.to_thread(check_file, self._path, self._layout, "own basis sketch")
-        return KeptTraining.of_sketch(self._path, self._layout), await asyncio.to_thread(self._describe, egress.MASKED)
+        return KeptTraining(None, self._path, self._layout), await asyncio.to_thread(self._describe, egress.MASKED)
 
     async def _collect(self) -> None:
         site = self._site
