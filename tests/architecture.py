@@ -110,7 +110,7 @@ IMPORTERS: Mapping[str, tuple[str, ...]] = {
     "worker/agent/tasks/moments_and_sketches/": (_RUNNER,),
     "worker/trainer/handlers/moments_and_sketches.py": ("worker/trainer/process.py",),
     "worker/trainer/moments_and_sketches/": (
-        "simulation/clients/torch_work.py",
+        "simulation/engine/moments_and_sketches.py",
         "worker/trainer/handlers/moments_and_sketches.py",
     ),
 }

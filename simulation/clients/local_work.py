@@ -6,7 +6,7 @@ module does not import torch.
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, Protocol, TypeVar, runtime_checkable
+from typing import Any, Literal, Protocol, TypeVar, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -44,7 +44,7 @@ class LocalTask:
     decays: bool = False  # the learning rate decays to zero within the task, as in local fine-tuning
     drift: Drift = field(default_factory=dict)  # for the core matrices, if the client trained in the round before
     checkpoint_steps: tuple[int, ...] = ()  # the steps after which a copy of the adapter is kept
-    sends_moments: bool = False  # the update also holds the input moments of its core matrices
+    slice_training: Callable[..., Any] | None = None  # runs in place of the worker's `train_slice`
     blocks: RoundBlocks | None = None  # of a client that continues where it stopped
     momentum: bytes = b""  # that of the client's update in the round before
     uses_flashcards: bool = False  # as in a federation that counts facts
@@ -58,17 +58,6 @@ class StatisticsTask:
     adapter: Adapter  # the client's rank slice, of which only the head is used
     layer: OutputLayer
     min_records: int = MIN_CLASS_RECORDS  # a class with fewer records is left out
-
-
-@dataclass(frozen=True)
-class SketchTask:
-    """One client's task in the exchange of basis sketches."""
-
-    client: SimulatedClient
-    adapter: Adapter  # the client's untrained rank slice
-    scaling: float
-    plan: TrainingPlan
-    rank: int  # of the sketch
 
 
 @dataclass(frozen=True)
@@ -159,11 +148,11 @@ class StatisticsWork(LocalWork, Protocol):
 
 
 @runtime_checkable
-class SketchWork(LocalWork, Protocol):
-    """A LocalWork that computes basis sketches and input moments."""
+class ModelWork(LocalWork, Protocol):
+    """A LocalWork with the built-in training, whose model other code can use."""
 
-    def sketch(self, task: SketchTask) -> Adapter:
-        """Return the client's basis sketch. Raises Diverged."""
+    def apply(self, function: Callable[[Any], Result], /) -> Result:
+        """Return `function(work)` of the TorchWork that holds the model, which may be in another process."""
 
 
 @runtime_checkable

@@ -6,7 +6,7 @@ The model stays loaded across rounds and runs. This module does not sample clien
 import gc
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from math import inf, nan
 from typing import Any
@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from transformers import EvalPrediction
 
-from raflora.common.lora.adapter import Adapter, AdapterSpec
+from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.common.reports.knowledge import Knowledge
@@ -28,7 +28,7 @@ from raflora.simulation.clients.local_work import (
     LocalEvaluation,
     LocalTask,
     LocalUpdate,
-    SketchTask,
+    Result,
     StatisticsTask,
     SumTask,
 )
@@ -48,8 +48,6 @@ from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, text_
 from raflora.worker.trainer.measuring.fact_check import check_facts
 from raflora.worker.trainer.measuring.head_statistics import collect_statistics
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
-from raflora.worker.trainer.moments_and_sketches.basis_sketch import collect_sketch
-from raflora.worker.trainer.moments_and_sketches.input_moments import train_slice_with_moments
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.replay.source import ReplaySource
 from raflora.worker.trainer.replay_step import Conversations
@@ -76,7 +74,11 @@ class TorchWork:
     """A LocalWork that trains in this process, with the worker's training code."""
 
     def __init__(self, model: AdaptedModel, examples: Examples) -> None:
-        self._model = model
+        self.model = model
+        self.spec = model.spec
+        self.base_model_digest = model.base_model_digest
+        self.collator = examples.collator
+        self._tokenizer: Any = getattr(examples.collator, "tokenizer", None)
         self._examples = examples
         self._last = TrainerCache()
         self._has_trained = False
@@ -84,16 +86,6 @@ class TorchWork:
         self._facts: dict[bytes, Sequence[AskedFact]] = {}  # by the examples that state them
         self._decks: dict[bytes, Deck | None] = {}  # likewise
         self._original: dict[str, torch.Tensor] = {}  # the original values of weights that a method has changed
-
-    @property
-    def spec(self) -> AdapterSpec:
-        """See LocalWork."""
-        return self._model.spec
-
-    @property
-    def base_model_digest(self) -> str:
-        """See LocalWork."""
-        return self._model.base_model_digest
 
     def train(self, task: LocalTask) -> LocalUpdate:
         """See LocalWork."""
@@ -103,8 +95,8 @@ class TorchWork:
             remainder=task.remainder,
             drift=task.drift,
             plan=task.plan,
-            examples=_Selection(self._examples.train, task.client.train.tolist()),
-            collator=self._examples.collator,
+            examples=self.records(task.client.train),
+            collator=self.collator,
             extra_core_rank=task.extra_core_rank,
             uses_dp_sgd=task.privacy is not None,
         )
@@ -113,13 +105,22 @@ class TorchWork:
 
         def keep(step: int, *_: object) -> None:
             if step in task.checkpoint_steps and step not in checkpoints:
-                checkpoints[step] = read_update(self._model, extra_core_rank=task.extra_core_rank)
+                checkpoints[step] = read_update(self.model, extra_core_rank=task.extra_core_rank)
 
         replay = self.conversations_of(task.client) if task.plan.uses_replay and task.privacy is None else None
         deck = self._deck_of(task.client.train) if task.uses_flashcards else None
-        options = replace(_options_of(task, self._last, kept, replay), flashcards=deck)
-        trains = train_slice_with_moments if task.sends_moments else train_slice
-        update, outcome = trains(self._model, own, _training_of(task), report=keep, options=options)
+        method = task.method
+        options = TrainingOptions(
+            blocks=task.blocks,
+            decays=task.decays,
+            pruning=Pruning(method.prune_share, method.prune_penalty) if method.prune_penalty > 0.0 else None,
+            replay=replay,
+            flashcards=deck,
+            momentum=kept,
+            cache=self._last,
+        )
+        trains = task.slice_training or train_slice
+        update, outcome = trains(self.model, own, _training_of(task), report=keep, options=options)
         train_loss = outcome.metrics["train_loss"]
         if not self._has_trained:
             self._has_trained = True
@@ -128,51 +129,40 @@ class TorchWork:
             update, train_loss, outcome.metrics, outcome.seconds, tuple(checkpoints.values()), kept.latest
         )
 
+    def records(self, indices: Indices) -> Sequence[Example]:
+        """Return these examples of the training data."""
+        return _Selection(self._examples.train, indices.tolist())
+
     def conversations_of(self, client: SimulatedClient) -> Conversations | None:
         """Return a client's conversations for replay, if there are any. A time limit would not be reproducible."""
-        model = self._model
         key = client.client_id, client.train.tobytes()
-        if key not in self._conversations:
-            tokenizer = getattr(self._examples.collator, "tokenizer", None)
-            if chat := general_chat(model, tokenizer):
-                examples = _Selection(self._examples.train, client.train.tolist())
-                source = ReplaySource(model, chat, client.client_id, examples, max_seconds=inf)
-                self._conversations[key] = source.write()
+        if key not in self._conversations and (chat := general_chat(self.model, self._tokenizer)):
+            source = ReplaySource(self.model, chat, client.client_id, self.records(client.train), max_seconds=inf)
+            self._conversations[key] = source.write()
         return self._conversations.get(key)
 
     def collect(self, task: StatisticsTask) -> HeadStatistics:
         """See StatisticsWork."""
-        write_adapter(self._model, task.adapter, scaling=1.0)
+        write_adapter(self.model, task.adapter, scaling=1.0)
         return collect_statistics(
-            self._model,
-            _Selection(self._examples.train, task.client.train.tolist()),
+            self.model,
+            self.records(task.client.train),
             task.layer,
-            collator=self._examples.collator,
+            collator=self.collator,
             batch_size=EvaluationOptions(None, _ignore_progress).batch,
             min_records=task.min_records,
             report=_ignore_progress,
         )
 
-    def sketch(self, task: SketchTask) -> Adapter:
-        """See SketchWork."""
-        write_adapter(self._model, task.adapter, scaling=task.scaling)
-        return collect_sketch(
-            self._model,
-            _Selection(self._examples.train, task.client.train.tolist()),
-            task.plan,
-            task.rank,
-            collator=self._examples.collator,
-            memory_batch=None,
-            report=_ignore_progress,
-        )
+    def apply(self, function: Callable[["TorchWork"], Result], /) -> Result:
+        """See ModelWork."""
+        return function(self)
 
     def clipped_sum(self, task: SumTask) -> Numbers:
         """See SumWork."""
-        write_adapter(self._model, task.adapter, scaling=task.scaling)
-        summed = Summed(
-            self._examples.train, [[number] for number in task.client.train.tolist()], self._examples.collator
-        )
-        return clipped_sum(self._model, summed, task.request, SUM_BATCH, _ignore_progress)
+        write_adapter(self.model, task.adapter, scaling=task.scaling)
+        summed = Summed(self._examples.train, [[number] for number in task.client.train.tolist()], self.collator)
+        return clipped_sum(self.model, summed, task.request, SUM_BATCH, _ignore_progress)
 
     def evaluate(
         self, adapter: Adapter, examples: EvaluationSet, *, scaling: float, remainder: Remainder = NO_REMAINDER
@@ -181,11 +171,11 @@ class TorchWork:
         chosen = self._examples.test if examples.split == "test" else self._examples.train
         if examples.indices is not None:
             chosen = _Selection(chosen, examples.indices.tolist())
-        write_adapter(self._model, adapter, scaling=scaling, remainder=remainder)
+        write_adapter(self.model, adapter, scaling=scaling, remainder=remainder)
         if examples.split == "facts":
             return LocalEvaluation(nan, nan, len(chosen), knowledge=self._knowledge_of(examples))
         outcome = self._evaluate(chosen)
-        spec = task_spec(self._model.task.name)
+        spec = task_spec(self.model.task.name)
         score = (
             float(self._text_scores(chosen).mean()) if spec.is_encoder_decoder else outcome.metrics.get(spec.score, 0.0)
         )
@@ -199,12 +189,12 @@ class TorchWork:
         if not examples.size:
             return ExampleScores(np.empty(0), 0)
         seen: list[EvalPrediction] = []
-        write_adapter(self._model, adapter, scaling=scaling, remainder=remainder)
-        chosen = _Selection(self._examples.train, examples.tolist())
-        if task_spec(self._model.task.name).is_encoder_decoder:
+        write_adapter(self.model, adapter, scaling=scaling, remainder=remainder)
+        chosen = self.records(examples)
+        if task_spec(self.model.task.name).is_encoder_decoder:
             return ExampleScores(self._text_scores(chosen), None)
         self._evaluate(chosen, look=seen.append)
-        task = self._model.task
+        task = self.model.task
         if task_spec(task.name).writes_answers:
             found = np.asarray(seen[0].predictions, np.float64)
             tokens = np.asarray(seen[0].label_ids, np.float64)
@@ -229,48 +219,44 @@ class TorchWork:
         self, examples: Sequence[Example], look: Callable[[EvalPrediction], None] = lambda _: None
     ) -> WorkOutcome:
         """Evaluate the loaded adapter on these examples and pass the predictions to `look`."""
-        collator = self._examples.collator
-        return evaluate(self._model, examples, collator=collator, memory_batch=None, report=_ignore_progress, look=look)
+        return evaluate(
+            self.model, examples, collator=self.collator, memory_batch=None, report=_ignore_progress, look=look
+        )
 
     def _knowledge_of(self, examples: EvaluationSet) -> Knowledge:
         """Ask the loaded adapter for the facts of these training examples."""
-        tokenizer = getattr(self._examples.collator, "tokenizer", None)
-        if self._model.task.name != CAUSAL_LM or examples.indices is None:
+        if self.model.task.name != CAUSAL_LM or examples.indices is None:
             return Knowledge()
         if (key := examples.indices.tobytes()) not in self._facts:
             sample = [self._examples.train[number] for number in examples.indices[:MAX_REFERENCES].tolist()]
             records = self._dialogues_of(examples.indices[:MAX_REFERENCES])
-            self._facts[key] = asked_facts(records, lambda number: [sample[number]], tokenizer)
+            self._facts[key] = asked_facts(records, lambda number: [sample[number]], self._tokenizer)
         pace = EvaluationOptions(None, _ignore_progress)
-        return check_facts(self._model, self._facts[key], self._examples.collator, pace).knowledge
+        return check_facts(self.model, self._facts[key], self.collator, pace).knowledge
 
     def _deck_of(self, examples: Indices) -> Deck | None:
         if (key := examples.tobytes()) not in self._decks:
             cards = flashcards_of(self._dialogues_of(examples)) if len(examples) <= MAX_RECORDS else ()
-            tokenizer = getattr(self._examples.collator, "tokenizer", None)
             used = self._examples.preprocessing
-            self._decks[key] = deck_of(cards, self._model, tokenizer, used, prompt_format_of(used))
+            self._decks[key] = deck_of(cards, self.model, self._tokenizer, used, prompt_format_of(used))
         return self._decks[key]
 
     def _dialogues_of(self, examples: Indices) -> list[Dialogue]:
         if given := self._examples.dialogues:
             return [given[number] for number in examples.tolist()]
-        tokenizer = getattr(self._examples.collator, "tokenizer", None)
-        chosen = _Selection(self._examples.train, examples.tolist())
-        return [Dialogue(pieces_of(each, tokenizer, skip_special_tokens=True)) for each in chosen]
+        chosen = self.records(examples)
+        return [Dialogue(pieces_of(each, self._tokenizer, skip_special_tokens=True)) for each in chosen]
 
     def _text_scores(self, examples: Sequence[Example]) -> Numbers:
         """Score the texts that an encoder-decoder model writes, up to twice as long as the longest target."""
-        task: Any = self._model.task
+        task: Any = self.model.task
         most = 2 * max(len(example["labels"]) for example in examples)
-        terms = text_terms(
-            self._model, examples, self._examples.collator, most, EvaluationOptions(None, _ignore_progress)
-        )
+        terms = text_terms(self.model, examples, self.collator, most, EvaluationOptions(None, _ignore_progress))
         scores: Numbers = task.text_scores(terms).scores
         return scores
 
     def _weight_of(self, module: str) -> torch.nn.Parameter:
-        layer: Any = self._model.base.get_submodule(module)
+        layer: Any = self.model.base.get_submodule(module)
         weight: torch.nn.Parameter = layer.get_base_layer().weight
         return weight
 
@@ -294,7 +280,8 @@ def load_work(prepared: PreparedExperiment, *, lora_rank: int, is_private: bool 
 
     `is_private` says that it will be trained with DP-SGD. Raises ModelError or InvalidRequest.
     """
-    _skip_lomo_lookup()
+    # Accelerate would otherwise search sys.path for the unused LOMO optimizer twice per step.
+    sys.modules.setdefault("lomo_optim", None)  # type: ignore[arg-type] # None marks the module as missing
     # The seed affects only PEFT's initial factors, which every slice replaces.
     model = load_model(prepared.model_config, prepared.order(lora_rank=lora_rank, seed=0), is_private=is_private)
     examples = Examples(
@@ -305,28 +292,10 @@ def load_work(prepared: PreparedExperiment, *, lora_rank: int, is_private: bool 
     return work
 
 
-def _skip_lomo_lookup() -> None:
-    """Mark the unused LOMO optimizer as missing; accelerate would otherwise search sys.path for it twice per step."""
-    sys.modules.setdefault("lomo_optim", None)  # type: ignore[arg-type] # None marks the module as missing
-
-
 def _freeze_gc() -> None:
     """Exclude long-lived objects from garbage collection, which the Trainer runs for every client."""
     gc.collect()
     gc.freeze()
-
-
-def _options_of(
-    task: LocalTask, cache: TrainerCache, kept: KeptMomentum, replay: Conversations | None
-) -> TrainingOptions:
-    return TrainingOptions(
-        blocks=task.blocks,
-        decays=task.decays,
-        pruning=_pruning_of(task),
-        replay=replay,
-        momentum=kept,
-        cache=cache,
-    )
 
 
 def _training_of(task: LocalTask) -> Callable[..., WorkOutcome]:
@@ -334,11 +303,6 @@ def _training_of(task: LocalTask) -> Callable[..., WorkOutcome]:
         return train
     # The noise is seeded so that a run is reproducible. A real site's noise never is.
     return partial(train_with_dp_sgd, privacy=task.privacy, random_bytes=np.random.default_rng(task.plan.seed).bytes)
-
-
-def _pruning_of(task: LocalTask) -> Pruning | None:
-    method = task.method
-    return Pruning(method.prune_share, method.prune_penalty) if method.prune_penalty > 0.0 else None
 
 
 def _ignore_progress(*_: object) -> None:

@@ -46,11 +46,6 @@ def change_bytes(changes: Mapping[str, Factors]) -> int:
     return sum(len(encode(Adapter({name: factors}, {}))) for name, factors in changes.items())
 
 
-def weight_bytes(base: BaseChange) -> int:
-    """Return the download size of the changed weights themselves, in float32."""
-    return sum(4 * change.size for change in base.values())
-
-
 def report_on_model(
     base: BaseChange, adapter: Adapter, updates: Sequence[EffectiveUpdate], levels: Sequence[int]
 ) -> RoundReport:

@@ -17,7 +17,7 @@ from raflora.coordinator.federation.step import step
 from raflora.coordinator.federation.transitions.due import next_deadline
 from raflora.coordinator.manifest import Manifest, transfers_changes
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
-from raflora.simulation.clients.local_work import BaseChange, LocalWork, SketchWork, StatisticsWork
+from raflora.simulation.clients.local_work import BaseChange, LocalWork, ModelWork, StatisticsWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.drift import Drifts, Momenta
 from raflora.simulation.engine.traffic import BaseDownloads, download_bytes
@@ -47,22 +47,18 @@ class Setup:
         return self.privacy is not None and bool(self.privacy.epsilon)
 
     @property
+    def describes_inputs(self) -> bool:
+        """Whether the clients can tell of their layers' inputs. As in the service, scripts and DP-SGD sites do not."""
+        return self.has_builtin_training and isinstance(self.work, ModelWork) and not self.is_private
+
+    @property
     def sends_statistics(self) -> bool:
-        """Whether the clients offer head statistics or a sketch. As in the service, scripts and DP-SGD sites do not."""
+        """Whether the clients take part in the exchange before round 1, which scripts and DP-SGD sites do not."""
         if self.manifest.adapter.has_data_bases:
-            return self._describes_inputs
+            return self.describes_inputs
         can_collect = self.has_builtin_training and isinstance(self.work, StatisticsWork)
         uses_dp_sgd = self.is_private and self.manifest.protection is not Protection.PRIVATE
         return self.manifest.closed_form_layer is not None and can_collect and not uses_dp_sgd
-
-    @property
-    def sends_moments(self) -> bool:
-        """Whether the clients send input moments with their updates."""
-        return self.manifest.adapter.merges_by_moments and self._describes_inputs
-
-    @property
-    def _describes_inputs(self) -> bool:
-        return self.has_builtin_training and isinstance(self.work, SketchWork) and not self.is_private
 
 
 @dataclass(frozen=True)

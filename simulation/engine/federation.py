@@ -10,7 +10,7 @@ import json
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from functools import lru_cache
+from functools import cache, lru_cache
 
 import numpy as np
 
@@ -50,7 +50,7 @@ from raflora.coordinator.global_adapter.merging import change_rule, finish_round
 from raflora.coordinator.global_adapter.noised_sums import after_head_sum, step_of, sum_request
 from raflora.coordinator.global_adapter.server_momentum import momentum_of
 from raflora.coordinator.settings_rules import counts_facts, rules_of
-from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
+from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import BaseChange, LocalTask, LocalUpdate, ParallelWork, SumTask, SumWork
 from raflora.simulation.data.partition import seeded_generator
 from raflora.simulation.engine.base_change import accumulated, base_content, change_bytes, report_on_model
@@ -67,8 +67,8 @@ from raflora.simulation.engine.driver import (
     failure_reason,
 )
 from raflora.simulation.engine.exchanges import evaluate_published, exchange_statistics
-from raflora.simulation.engine.moments_and_sketches import exchange_sketches
-from raflora.simulation.engine.secure_sum import Trained, claim_of, noised_sum, secure_sum, share_of_whole
+from raflora.simulation.engine.moments_and_sketches import exchange_sketches, sends_moments, train_with_moments
+from raflora.simulation.engine.secure_sum import Trained, claim_of, noised_sum, secure_sum, share_of_whole, trained_of
 from raflora.simulation.engine.traffic import upload_bytes
 from raflora.simulation.engine.transfers import RoundTransfers
 from raflora.simulation.experiment import PrivacySection
@@ -196,9 +196,8 @@ class _RoundDriver(Driver):
             except DIVERGENCES as error:
                 self.ask(Fail(assignment.client_id, token, failure_reason(error)))
                 continue
-            self._upload_bytes += upload_bytes(
-                setup.manifest, rank, has_moments=task.sends_moments, is_narrow=is_narrow
-            )
+            layout = setup.manifest.update_layout(rank, has_moments=sends_moments(setup))
+            self._upload_bytes += upload_bytes(setup.manifest, layout, is_narrow=is_narrow)
             if rank < assignment.rank:
                 shrunk[assignment.client_id] = rank
         callbacks.trained(opened, len(opened.assignments))
@@ -212,16 +211,14 @@ class _RoundDriver(Driver):
         state = self.checkpoint.state
         handout = self._transfers or AdapterDistributor(manifest, self.checkpoint.adapter)
         is_repeated_sum = manifest.protection.is_masked and opened.attempt > 1  # see worker/agent/momentum_store.py
-        handed_out = dict[int, ReceivedAdapter]()
+        for_rank = cache(handout.for_rank)
         tasks = {}
         for assignment in order:
             client_id = assignment.client_id
             rank = assignment.rank
             if _drops_out(setup, opened, client_id):
                 continue
-            if rank not in handed_out:
-                handed_out[rank] = handout.for_rank(rank)
-            got = handed_out[rank]
+            got = for_rank(rank)
             client = clients[client_id]
             plan = manifest.plan(
                 opened.number,
@@ -244,7 +241,7 @@ class _RoundDriver(Driver):
                 privacy=privacy_of(setup.privacy, plan, client.num_examples, opened.num_rounds),
                 drift=self.checkpoint.drifts.get(client_id, {}),
                 momentum=b"" if is_repeated_sum else self.checkpoint.momenta.get(client_id, b""),
-                sends_moments=setup.sends_moments,
+                slice_training=train_with_moments if sends_moments(setup) else None,
                 uses_flashcards=counts_facts(manifest),
                 blocks=round_blocks(cursor, plan, client.num_examples) if continues else None,
             )
@@ -267,7 +264,8 @@ class _RoundDriver(Driver):
     ) -> EffectiveUpdate:
         manifest = self.setup.manifest
         (token, slice_digest) = lease
-        layout = manifest.update_layout(trained.adapter.rank, has_moments=task.sends_moments)
+        has_moments = sends_moments(self.setup)
+        layout = manifest.update_layout(trained.adapter.rank, has_moments=has_moments)
         client_id = task.client.client_id
         content = encode(trained.adapter, manifest.adapter.wire_dtype)
         check_numbers(content, layout, client_id)
@@ -286,7 +284,8 @@ class _RoundDriver(Driver):
         )
         self.ask(SubmitUpdate(client_id, token, opened.number, opened.attempt, slice_digest, update))
         if manifest.protection.is_masked:
-            self._trained[client_id] = task, received
+            own = trained_of(manifest, task, received, layout)
+            self._trained[client_id] = replace(own, member=replace(own.member, has_moments=has_moments))
         if task.blocks is not None:
             self._positions[client_id] = task.blocks.end
         scaling = task.scaling

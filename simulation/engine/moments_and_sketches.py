@@ -1,7 +1,9 @@
-"""The simulated exchange of basis sketches before round 1, for `adapter.bases = "data"`. No client drops out."""
+"""Input moments in simulated updates, and the exchange of basis sketches before round 1, where no client drops out."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.lora.codec import decode, digest_of, encode
@@ -12,11 +14,26 @@ from raflora.coordinator.federation.requests import AbortRound, PublishHead
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.moments_and_sketches.data_bases import mean_sketch, unmasked_sketch, with_bases
-from raflora.simulation.clients.local_work import SketchTask, SketchWork
+from raflora.simulation.clients.local_work import ModelWork
 from raflora.simulation.data.population import SimulatedClient
-from raflora.simulation.engine.driver import DIVERGENCES, Driver, RoundCallbacks, failure_reason
+from raflora.simulation.engine.driver import DIVERGENCES, Driver, RoundCallbacks, Setup, failure_reason
 from raflora.simulation.engine.secure_sum import sum_words
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining
+
+if TYPE_CHECKING:
+    from raflora.simulation.clients.torch_work import TorchWork
+
+
+def sends_moments(setup: Setup) -> bool:
+    """Return whether the clients send input moments with their updates."""
+    return setup.manifest.adapter.merges_by_moments and setup.describes_inputs
+
+
+def train_with_moments(*given: Any, **named: Any) -> Any:
+    """A task's `slice_training` that adds the input moments of the core matrices to the update."""
+    from raflora.worker.trainer.moments_and_sketches import input_moments  # noqa: PLC0415 - imports torch
+
+    return input_moments.train_slice_with_moments(*given, **named)
 
 
 def exchange_sketches(driver: Driver, opened: OpenRound, callbacks: RoundCallbacks) -> None:
@@ -43,15 +60,32 @@ def _sketches(
     """Submit and yield each client's sketch, in the order of the client IDs."""
     manifest = driver.setup.manifest
     work = driver.setup.work
-    assert isinstance(work, SketchWork), "the clients offered sketches"  # noqa: S101
+    assert isinstance(work, ModelWork), "the clients offered sketches"  # noqa: S101
     for assignment, client, got in driver.handed_out(sorted(opened.assignments, key=lambda each: each.client_id)):
         layout = manifest.sketch_layout(assignment.rank)
-        plan = manifest.plan(1, client.client_id)
-        task = SketchTask(client, got.adapter, manifest.scaling(assignment.rank), plan, layout.rank)
-        content = encode(work.sketch(task), layout.dtype)
+        content = encode(work.apply(partial(_sketch_of, manifest, client, got.adapter, assignment.rank)), layout.dtype)
         driver.upload(opened, assignment, got.digest, content)
         callbacks.trained(replace(opened, number=1), 0)
         yield client, decode(content, layout, client.client_id)
+
+
+def _sketch_of(
+    manifest: Manifest, client: SimulatedClient, untrained: Adapter, rank: int, work: "TorchWork"
+) -> Adapter:
+    """Compute a client's sketch, in the process that holds the model. Raises Diverged."""
+    from raflora.worker.trainer.model.adapter import write_adapter  # noqa: PLC0415 - imports torch
+    from raflora.worker.trainer.moments_and_sketches.basis_sketch import collect_sketch  # noqa: PLC0415
+
+    write_adapter(work.model, untrained, scaling=manifest.scaling(rank))
+    return collect_sketch(
+        work.model,
+        work.records(client.train),
+        manifest.plan(1, client.client_id),
+        manifest.sketch_layout(rank).rank,
+        collator=work.collator,
+        memory_batch=None,
+        report=lambda *_: None,
+    )
 
 
 def _secure_sum(manifest: Manifest, sketches: Sequence[tuple[SimulatedClient, Adapter]]) -> MaskedSum:

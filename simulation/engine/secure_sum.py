@@ -1,14 +1,16 @@
 """Secure and noised sums of simulated clients: the workers' own words, without the masks, which would cancel."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from math import sqrt
 
 import numpy as np
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec
+from raflora.common.lora.codec import Layout
 from raflora.common.lora.head_statistics import Numbers
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import TrainedParts
 from raflora.common.privacy.noise import noise_part, total_variance, with_noise
 from raflora.common.privacy.queries import HEAD_QUERIES, Query
@@ -30,20 +32,27 @@ from raflora.worker.agent.privacy.budget import sum_delta, sum_noise
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining, QuantizedUpdate, has_trained_cores
 from raflora.worker.policy_config import PrivacyPolicy
 
-Trained = tuple[LocalTask, Adapter]  # with the update as the client stores it
+
+@dataclass(frozen=True)
+class Trained:
+    """A client that has trained: its plan, its entry in the roster, and what it keeps for the sum."""
+
+    plan: TrainingPlan
+    member: Member
+    kept: KeptTraining
 
 
 def secure_sum(
     manifest: Manifest, attempt: Attempt, trained: Mapping[str, Trained], change_bounds: Sequence[float] = ()
 ) -> MaskedSum:
     """Return what a coordinator would unmask. Each client is an organization. Raises InvalidRequest for too few."""
-    members = [_member(manifest, *trained[client_id]) for client_id in sorted(trained)]
-    plan = next(iter(trained.values()))[0].plan
+    members = [trained[client_id].member for client_id in sorted(trained)]
+    plan = next(iter(trained.values())).plan
     fewest = manifest.aggregation.min_organisations
     roster = training_roster(
         attempt, members, plan, fewest, has_cores=manifest.trained_parts is TrainedParts.FACTORS_AND_CORE
     )
-    kept = {client_id: _kept(manifest, task, update) for client_id, (task, update) in trained.items()}
+    kept = {client_id: each.kept for client_id, each in trained.items()}
     return sum_words(with_narrow_words(roster, change_bounds), kept, manifest.update_spec, manifest.adapter.global_rank)
 
 
@@ -97,16 +106,13 @@ def sum_words(roster: Roster, kept: Mapping[str, KeptTraining], spec: AdapterSpe
     return dequantized(roster, kept, lambda segment, *_: totals[segment], spec, global_rank)
 
 
-def _member(manifest: Manifest, task: LocalTask, update: Adapter) -> Member:
+def trained_of(manifest: Manifest, task: LocalTask, update: Adapter, layout: Layout) -> Trained:
+    """Return a client's part in a secure sum. `update` is as the client stores it, in this layout."""
     name = task.client.client_id
     has_cores = not manifest.extra_core_rank or has_trained_cores(update, manifest.update_layout(update.rank))
     member = Member(name, name, update.rank, task.client.num_examples, task.scaling, b"", b"", has_cores)
-    return replace(member, has_moments=task.sends_moments, knows_wide_cores=manifest.aggregation.wide_cores)
-
-
-def _kept(manifest: Manifest, task: LocalTask, update: Adapter) -> KeptTraining:
     steps = steps_in(task.plan, update_weight(task.plan, task.client.num_examples).examples)
-    return KeptTraining(
+    kept = KeptTraining(
         slice=task.adapter,
         update=update,
         layout=manifest.layout(update.rank),
@@ -114,10 +120,11 @@ def _kept(manifest: Manifest, task: LocalTask, update: Adapter) -> KeptTraining:
         train_loss=None,
         usual=usual_change(task.plan.learning_rate, steps),
         max_change=manifest.aggregation.max_change or 0.0,
-        update_layout=manifest.update_layout(update.rank, has_moments=task.sends_moments),
+        update_layout=layout,
         muon_reach=muon_reach(task.plan, steps),
         unclipped_change=unclipped_change(task.plan, steps, len(manifest.spec.modules)),
     )
+    return Trained(task.plan, replace(member, knows_wide_cores=manifest.aggregation.wide_cores), kept)
 
 
 @lru_cache(maxsize=4096)

@@ -5,11 +5,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from math import prod
 
+from raflora.common.lora.codec import Layout
 from raflora.common.secure_aggregation.vectors import vector_bytes
 from raflora.coordinator.federation.events import AdapterPublished, Event, TaskClaimed
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import BaseChange
-from raflora.simulation.engine.base_change import weight_bytes
 
 
 def traffic_bytes(manifest: Manifest, rank: int) -> int:
@@ -27,14 +27,14 @@ def download_bytes(manifest: Manifest, rank: int) -> int:
     return traffic_bytes(manifest, rank) + manifest.remainder_bytes(rank)
 
 
-def upload_bytes(manifest: Manifest, rank: int, *, has_moments: bool = False, is_narrow: bool = False) -> int:
-    """Return the number of bytes that a client of this rank uploads, including any core matrices."""
+def upload_bytes(manifest: Manifest, update: Layout, *, is_narrow: bool = False) -> int:
+    """Return the number of bytes that a client uploads for an update of this layout."""
+    rank = update.rank
     if is_narrow:
         return vector_bytes(manifest.update_spec, rank, is_narrow=True)
     if manifest.uploads_changes:
         return manifest.update_bytes(rank)
-    update_bytes = manifest.update_layout(rank, has_moments=has_moments).size_bytes
-    return traffic_bytes(manifest, rank) + update_bytes - manifest.layout(rank).size_bytes
+    return traffic_bytes(manifest, rank) + update.size_bytes - manifest.layout(rank).size_bytes
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,8 @@ class BaseDownloads:
 
         This is every round's change since the client last fetched a task, or the changed weights if they are smaller.
         """
-        return min(sum(self.change_bytes[self.followed.get(client_id, 0) :]), weight_bytes(base))
+        weights_bytes = sum(4 * change.size for change in base.values())  # in float32
+        return min(sum(self.change_bytes[self.followed.get(client_id, 0) :]), weights_bytes)
 
     def after(self, event: Event, published: int) -> "BaseDownloads":
         """Return the state after an event that occurred when `published` rounds had been published."""

@@ -22,7 +22,6 @@ from raflora.simulation.clients.local_work import (
     Given,
     LocalTask,
     Result,
-    SketchTask,
     StatisticsTask,
     SumTask,
 )
@@ -187,11 +186,11 @@ class PooledWork:
 
     def collect(self, task: StatisticsTask) -> Any:
         """See StatisticsWork."""
-        return self._call("collect", task)
+        return self.apply(methodcaller("collect", task))
 
-    def sketch(self, task: SketchTask) -> Any:
-        """See SketchWork."""
-        return self._call("sketch", task)
+    def apply(self, function: Callable[[Any], Any], /) -> Any:
+        """See ModelWork."""
+        return self._submit(CallWork(function)).result()
 
     def run(self, function: Callable[[Given], Result], each: Sequence[Given], /) -> Iterable[Result]:
         """Map a function over the trainers, or locally if any may be remote: sending all updates would be slower."""
@@ -207,18 +206,15 @@ class PooledWork:
 
     def evaluate(self, *given: Any, scaling: float, remainder: Remainder = NO_REMAINDER) -> Any:
         """See LocalWork."""
-        return self._call("evaluate", *given, scaling=scaling, remainder=dict(remainder))
+        return self.apply(methodcaller("evaluate", *given, scaling=scaling, remainder=dict(remainder)))
 
     def judge(self, *given: Any, scaling: float, remainder: Remainder = NO_REMAINDER) -> Any:
         """See LocalWork."""
-        return self._call("judge", *given, scaling=scaling, remainder=dict(remainder))
+        return self.apply(methodcaller("judge", *given, scaling=scaling, remainder=dict(remainder)))
 
     def put_base(self, change: BaseChange) -> None:
         """Set the base model change, which each trainer receives with its next request."""
         self._base = change
-
-    def _call(self, method: str, *given: Any, **named: Any) -> Any:
-        return self._submit(CallWork(methodcaller(method, *given, **named))).result()
 
     def _submit(self, order: TrainerRequest, *, is_urgent: bool = False) -> Future[Any]:
         return self._pool.submit(Job(self._load, order, self._base), is_urgent=is_urgent)

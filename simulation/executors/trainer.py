@@ -10,7 +10,6 @@ import traceback
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from operator import methodcaller
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -78,9 +77,9 @@ class PutBase:
 
 @dataclass(frozen=True)
 class CallWork:
-    """A request to call a method of the trainer's LocalWork. The response is its result."""
+    """A request to call a function with the trainer's LocalWork. The response is its result."""
 
-    method: methodcaller
+    function: Callable[[Any], Any]
 
 
 @dataclass(frozen=True)
@@ -153,7 +152,7 @@ class Trainer:
             case SumTask():
                 return self._work.clipped_sum(order)
             case CallWork():
-                return order.method(self._work)
+                return order.function(self._work)
             case MapFunction():
                 with blas().limit(limits=1):
                     return [order.function(given) for given in order.each]

@@ -75,7 +75,7 @@ def training_of(task, folder, *, has_cursor=False, privacy=None, options="plain"
         if privacy:
             options = TrainingOptions(memory_batch)
             trains = partial(train_with_dp_sgd, privacy=privacy, checkpoints=files)
-        update, outcome = slice_training(work._model, own, trains, options=options, report=steps)
+        update, outcome = slice_training(work.model, own, trains, options=options, report=steps)
         return encode(update), pytest.approx(outcome.metrics["train_loss"]), steps[-1] - steps[0]
 
     return run
@@ -122,7 +122,7 @@ def test_a_short_batch_within_a_round_trains_like_one_at_its_end(task, tmp_path)
         rank = manifest.extra_core_rank
         own = SliceTask(given.adapter, 1.0, given.remainder, {}, plan, examples, work._examples.collator, rank, False)
         slice_training = train_slice_with_moments if plan.uses_moments else train_slice
-        update, outcome = slice_training(work._model, own, train, options=options, report=lambda *_: None)
+        update, outcome = slice_training(work.model, own, train, options=options, report=lambda *_: None)
         return np.concatenate([[outcome.metrics["train_loss"]], *(each.ravel() for each in update.tensors.values())])
 
     np.testing.assert_allclose(one_pass_of(2), one_pass_of(1), atol=1e-4)
