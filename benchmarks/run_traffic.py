@@ -10,8 +10,9 @@ from collections.abc import Iterator, Sequence
 from itertools import product
 
 from benchmarks.common.report import print_table
-from raflora.cli.planning.cost import Links, PlanInputs, PlannedSite, plan_federation, site_traffic
+from raflora.cli.planning.cost import plan_federation, site_traffic
 from raflora.cli.planning.footprint import BaseFacts, StepSetting
+from raflora.cli.planning.inputs import Links, PlanInputs, PlannedSite
 from raflora.cli.planning.round_time import Cores
 from raflora.cli.planning.rounds import with_planned_rounds
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape

@@ -8,8 +8,8 @@ import pytest
 from coordinators import BASE_MODEL, SPEC, settings_of, to_toml
 
 from raflora.cli.main import main
-from raflora.cli.planning.cost import PlannedSite
 from raflora.cli.planning.footprint import BaseFacts, StepSetting
+from raflora.cli.planning.inputs import PlannedSite
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.state import Profile

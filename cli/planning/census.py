@@ -5,8 +5,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from raflora.cli.planning.cost import MAX_SITES, PlannedSite
+from raflora.cli.planning.cost import MAX_SITES
 from raflora.cli.planning.dp_forecast import PRIVATE_STEP
+from raflora.cli.planning.inputs import PlannedSite
 from raflora.common.errors import ConfigError
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.ranks import grant_rank

@@ -4,24 +4,24 @@ Pure arithmetic on settings, layer shapes and a list of sites. It uses no files,
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from math import ceil, inf, prod
 
 from raflora.cli.planning.footprint import (
-    BaseFacts,
     Footprint,
     StepSetting,
     count_trained_parameters,
     footprint_of,
     trained_spec,
 )
-from raflora.cli.planning.moments_and_sketches import sketch_sizes, update_bytes_with_moments
-from raflora.cli.planning.round_time import Cores, coding_seconds, merge_seconds
+from raflora.cli.planning.inputs import PlanInputs, PlannedSite
+from raflora.cli.planning.moments_and_sketches import FurtherSize, sketch_sizes, update_bytes_with_moments
+from raflora.cli.planning.round_time import coding_seconds, merge_seconds
 from raflora.common.changes.replica import ReplicaLayout, patch_bytes
 from raflora.common.changes.upload import ChangeLayout
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, count_parameters
 from raflora.common.lora.codec import Layout, WireDtype
-from raflora.common.lora.core_matrix import core_spec, slice_spec
+from raflora.common.lora.core_matrix import core_spec
 from raflora.common.lora.head_statistics import output_layer_for
 from raflora.common.lora.statistics_file import MAX_WIDTH, StatisticsLayout
 from raflora.common.modes import Protection, TrainedParts
@@ -37,8 +37,6 @@ from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.aggregation.forecast import CollapseForecast, energy_factor, forecast_collapse, half_life_of
 from raflora.coordinator.aggregation.svd.iterated import is_large
 from raflora.coordinator.config import CoordinatorConfig, TrainingConfig
-from raflora.coordinator.federation.rules import part_of
-from raflora.coordinator.federation.state import Profile
 from raflora.coordinator.manifest import epoch_parts_of, num_rounds_of, remainder_bytes, transfers_changes
 from raflora.coordinator.secure_aggregation.relay import too_few_organizations_warning
 from raflora.coordinator.settings_rules import rules_of
@@ -53,56 +51,6 @@ MAX_SITES = 100_000
 
 
 @dataclass(frozen=True)
-class PlannedSite:
-    """A site in the plan, with the rank at which it will train."""
-
-    name: str
-    rank: int
-    reason: str
-    profile: Profile  # its `measured` field comes from `raflora probe`
-    knows_examples: bool = False  # whether profile.num_examples was given
-
-
-@dataclass(frozen=True)
-class Links:
-    """Network bandwidth, in Mbit/s in each direction."""
-
-    site_mbit: float = 100.0
-    coordinator_mbit: float = 1000.0
-
-    def seconds(self, size_bytes: int, cohort_bytes: int) -> float:
-        """Return one site's transfer time while the whole cohort shares the coordinator's link."""
-        return max(8e-6 * size_bytes / self.site_mbit, 8e-6 * cohort_bytes / self.coordinator_mbit)
-
-
-@dataclass(frozen=True)
-class PlanInputs:
-    """All inputs of a plan."""
-
-    config: CoordinatorConfig
-    spec: AdapterSpec
-    base: BaseFacts
-    setting: StepSetting
-    sites: tuple[PlannedSite, ...]
-    links: Links = Links()
-    records_per_person: float = 1.0
-    cores: Cores = field(default_factory=Cores)
-    has_few_records: bool = False  # see Training.has_few_records
-    growth: float = 1.0  # the largest factor by which the coordinator may lengthen the run
-
-    @property
-    def trained_spec(self) -> AdapterSpec:
-        """The shapes of the tensors that are transferred and aggregated (see Manifest)."""
-        return slice_spec(self.spec, self.setting.trained_parts, self.config.adapter.global_rank)
-
-    @property
-    def cohort(self) -> int:
-        """The number of sites in a round."""
-        rounds = self.config.rounds
-        return min(len(self.sites), max(rounds.min_clients, part_of(rounds.fraction, len(self.sites))))
-
-
-@dataclass(frozen=True)
 class LevelPlan:
     """The plan for the sites of one rank."""
 
@@ -113,6 +61,8 @@ class LevelPlan:
     slice_bytes: int  # per download; exact
     update_bytes: int  # per upload; exact
     footprint: Footprint
+    further_upload: FurtherSize  # once, before round 1; exact
+    further_host: FurtherSize  # the host memory in which that upload is computed; estimated
     least_bytes: int = 0  # total memory at micro-batch 1, the minimum that a worker can fall back to; 0 if unknown
     measured_bytes: int = 0  # the largest training step among the probed sites; 0 if none was probed
     memory_bytes: int = 0  # the smallest device memory among the probed sites; 0 if unknown
@@ -120,9 +70,7 @@ class LevelPlan:
     training_seconds: float = 0.0  # of the slowest site, at its measured speed; 0 if unknown
     remainder_bytes: int = 0  # downloaded with the slice; exact
     statistics_bytes: int = 0  # uploaded once, for a closed-form head; exact
-    sketch_bytes: int = 0  # uploaded once, for bases from the data; exact
     drift_disk_bytes: int = 0  # the files of drift correction; exact
-    sketch_host_bytes: int = 0  # the host memory in which the sketch is computed; estimated
     replica_bytes: int = 0  # the first download, if changes are transferred; exact
     patch_bytes: int = 0  # each later one; exact
     coding_seconds: float = 0.0  # per round, to decode a patch and to code a change; estimated
@@ -188,11 +136,10 @@ class FederationPlan:
 def plan_federation(inputs: PlanInputs) -> FederationPlan:
     """Compute the plan. Requires at least one site, and no site rank above the global rank."""
     sites = inputs.sites
-    cohort = inputs.cohort
     ranks = sorted({site.rank for site in sites})
-    cohort_bytes = (_cohort_bytes(inputs, cohort, _download_bytes), _cohort_bytes(inputs, cohort, _update_bytes))
+    cohort_bytes = (_cohort_bytes(inputs, _download_bytes), _cohort_bytes(inputs, _update_bytes))
     levels = tuple(_level(inputs, rank, cohort_bytes) for rank in ranks)
-    aggregation = aggregation_seconds(inputs, cohort)
+    aggregation = aggregation_seconds(inputs, inputs.cohort)
     slowest = max((level.overhead_seconds + level.training_seconds for level in levels), default=0.0)
     is_known = all(level.training_seconds for level in levels)
     round_seconds = slowest + aggregation if is_known else 0.0  # requires the speed at every rank
@@ -200,18 +147,18 @@ def plan_federation(inputs: PlanInputs) -> FederationPlan:
         level.overhead_seconds + min(level.training_seconds, _allowed_seconds(inputs, level)) for level in levels
     )
     by_rank = {level.rank: level for level in levels}
-    paces = [_pace(inputs, site, by_rank[site.rank], cohort) for site in sites if site.knows_examples]
-    partitions = _partitions(inputs, cohort)
+    paces = [_pace(inputs, site, by_rank[site.rank]) for site in sites if site.knows_examples]
+    partitions = _partitions(inputs)
     census = [(site.rank, weight) for site, weight in zip(sites, weights_of(sites), strict=True)]
     return FederationPlan(
         levels=levels,
-        traffic=_traffic(inputs, levels, cohort),
-        cohort=cohort,
+        traffic=_traffic(inputs, levels),
+        cohort=inputs.cohort,
         aggregation_seconds=aggregation,
         round_seconds=round_seconds and longest + aggregation,
         paces=tuple(sorted(filter(None, paces), key=lambda pace: -pace.round_seconds)),
         partitions=partitions,
-        forecast=forecast_collapse(census, cohort),
+        forecast=forecast_collapse(census, inputs.cohort),
         warnings=(*_warnings(inputs, partitions, round_seconds), *_above_default_policy(levels)),
     )
 
@@ -227,19 +174,19 @@ def _allowed_seconds(inputs: PlanInputs, level: LevelPlan) -> float:
     return inf if inputs.setting.is_private else allowed
 
 
-def _pace(inputs: PlanInputs, site: PlannedSite, level: LevelPlan, cohort: int) -> SitePace | None:
+def _pace(inputs: PlanInputs, site: PlannedSite, level: LevelPlan) -> SitePace | None:
     config = inputs.config
     if not (seconds := training_seconds(config, site)):
         return None
     examples = min(seconds, _allowed_seconds(inputs, level)) * site.profile.examples_per_second
-    rounds = num_rounds_of(config) * cohort / len(inputs.sites)
+    rounds = num_rounds_of(config) * inputs.cohort / len(inputs.sites)
     return SitePace(site.name, seconds + level.overhead_seconds, rounds * examples / site.profile.num_examples)
 
 
-def _cohort_bytes(inputs: PlanInputs, cohort: int, size_of: Callable[[PlanInputs, int], int]) -> int:
+def _cohort_bytes(inputs: PlanInputs, size_of: Callable[[PlanInputs, int], int]) -> int:
     """Return the expected total size of one transfer by every site in a sampled cohort."""
     sizes = {rank: size_of(inputs, rank) for rank in {site.rank for site in inputs.sites}}
-    return round(sum(sizes[site.rank] for site in inputs.sites) * cohort / len(inputs.sites))
+    return round(sum(sizes[site.rank] for site in inputs.sites) * inputs.cohort / len(inputs.sites))
 
 
 def _slice_bytes(inputs: PlanInputs, rank: int) -> int:
@@ -290,18 +237,16 @@ def _drift_disk_bytes(inputs: PlanInputs, site_rank: int) -> int:
     return 2 * result.size_bytes + Layout(core_spec(spec, rank), rank).size_bytes
 
 
-def _remainder_bytes(inputs: PlanInputs, rank: int) -> int:
-    return remainder_bytes(inputs.spec, inputs.config.adapter, rank)
-
-
 def _download_bytes(inputs: PlanInputs, rank: int) -> int:
     _, patch = _replica_and_patch_bytes(inputs)
-    return patch or _slice_bytes(inputs, rank) + _remainder_bytes(inputs, rank)
+    return patch or _slice_bytes(inputs, rank) + remainder_bytes(inputs.spec, inputs.config.adapter, rank)
 
 
 def footprint_at(inputs: PlanInputs, rank: int, setting: StepSetting) -> Footprint:
     """Return the footprint of a site of this rank, with the frozen directions that it gets."""
-    frozen_ranks = inputs.config.adapter.global_rank - rank if _remainder_bytes(inputs, rank) else 0
+    frozen_ranks = (
+        inputs.config.adapter.global_rank - rank if remainder_bytes(inputs.spec, inputs.config.adapter, rank) else 0
+    )
     return footprint_of(inputs.spec, rank, inputs.base, setting, frozen_ranks=frozen_ranks)
 
 
@@ -312,7 +257,7 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
     update_spec = trained_spec(inputs.spec, rank, inputs.setting)
     update_bytes = _update_bytes(inputs, rank)
     replica, patch = _replica_and_patch_bytes(inputs)
-    sketch_bytes, sketch_host_bytes = sketch_sizes(inputs, rank)
+    further_upload, further_host = sketch_sizes(inputs, rank)
     links = inputs.links
     all_down, all_up = cohort_bytes
     step = footprint_at(inputs, rank, inputs.setting)
@@ -325,13 +270,13 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
         lora_parameters=count_parameters(spec, rank) - sum(prod(tensor.shape) for tensor in inputs.spec.tensors),
         trained_parameters=count_trained_parameters(update_spec, rank, freezes_lora_A=inputs.setting.freezes_lora_A),
         slice_bytes=_slice_bytes(inputs, rank),
-        remainder_bytes=_remainder_bytes(inputs, rank),
+        remainder_bytes=remainder_bytes(inputs.spec, inputs.config.adapter, rank),
         replica_bytes=replica,
         patch_bytes=patch,
         update_bytes=update_bytes,
         statistics_bytes=_statistics_bytes(inputs),
-        sketch_bytes=sketch_bytes,
-        sketch_host_bytes=sketch_host_bytes,
+        further_upload=further_upload,
+        further_host=further_host,
         drift_disk_bytes=_drift_disk_bytes(inputs, rank),
         footprint=step,
         least_bytes=one_by_one.total_bytes,
@@ -397,15 +342,15 @@ def _aggregation_flops(module: ModuleShape, width: int, rank: int) -> float:
     return qr + 2 * short * width * long + 22 * short**2 * long
 
 
-def _traffic(inputs: PlanInputs, levels: Sequence[LevelPlan], cohort: int) -> Traffic:
-    drawn = cohort / len(inputs.sites)
+def _traffic(inputs: PlanInputs, levels: Sequence[LevelPlan]) -> Traffic:
+    drawn = inputs.cohort / len(inputs.sites)
     totals = [(len(level.sites), *site_traffic(inputs, level)) for level in levels]
     return Traffic(
         down_round=round(drawn * sum(len(level.sites) * level.download_bytes for level in levels)),
         up_round=round(drawn * sum(len(level.sites) * level.update_bytes for level in levels)),
         down_total=round(sum(count * down for count, down, _ in totals)),
         up_total=round(sum(count * up for count, _, up in totals)),
-        is_exact=cohort == len(inputs.sites),
+        is_exact=inputs.cohort == len(inputs.sites),
     )
 
 
@@ -423,7 +368,8 @@ def site_traffic(inputs: PlanInputs, level: LevelPlan) -> tuple[float, float]:
         by_patches = level.replica_bytes + (last - 1 + bool(evaluated)) * level.patch_bytes
         down = min(by_patches, downloads * level.replica_bytes) + level.slice_bytes + level.remainder_bytes
     up = drawn * (_update_bytes(inputs, level.rank, is_first=True) + (last - 1) * level.update_bytes)
-    return down + level.slice_bytes * bool(level.sketch_bytes), up + level.statistics_bytes + level.sketch_bytes
+    further = level.further_upload.size_bytes
+    return down + level.slice_bytes * bool(further), up + level.statistics_bytes + further
 
 
 def weights_of(sites: Sequence[PlannedSite]) -> tuple[int, ...]:
@@ -433,7 +379,7 @@ def weights_of(sites: Sequence[PlannedSite]) -> tuple[int, ...]:
     return tuple(site.profile.num_examples if site.knows_examples else mean for site in sites)
 
 
-def _partitions(inputs: PlanInputs, cohort: int) -> tuple[PlannedPartition, ...]:
+def _partitions(inputs: PlanInputs) -> tuple[PlannedPartition, ...]:
     """Return the rank partitions, bounded by the sites' ranks, the configured levels and the global rank."""
     sites = inputs.sites
     config = inputs.config
@@ -443,7 +389,7 @@ def _partitions(inputs: PlanInputs, cohort: int) -> tuple[PlannedPartition, ...]
     for low, high in zip([0, *bounds], bounds, strict=False):
         owners = [weight for site, weight in zip(sites, weights, strict=True) if site.rank >= high]
         share = sum(owners) / sum(weights)
-        factor = energy_factor(share, len(sites), cohort)
+        factor = energy_factor(share, len(sites), inputs.cohort)
         partitions.append(PlannedPartition(low, high, len(owners), share, factor, half_life_of(factor)))
     return tuple(partitions)
 
@@ -490,7 +436,7 @@ def _above_default_policy(levels: Sequence[LevelPlan]) -> Iterator[str]:
     limit = SitePolicy().max_update_bytes
     for level in levels:
         download = max(level.slice_bytes + level.remainder_bytes, level.replica_bytes)
-        if (size := max(download, level.update_bytes, level.statistics_bytes, level.sketch_bytes)) > limit:
+        if (size := max(download, level.update_bytes, level.statistics_bytes, level.further_upload.size_bytes)) > limit:
             yield (
                 f"rank {level.rank}: a transfer has {human_bytes(size)}, and a site refuses more than "
                 f"{human_bytes(limit)} unless it raises policy.max_update_bytes"

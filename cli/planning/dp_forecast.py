@@ -14,7 +14,8 @@ import numpy as np
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from raflora.cli.planning.cost import PlanInputs, PlannedSite, slowest_training, weights_of
+from raflora.cli.planning.cost import slowest_training, weights_of
+from raflora.cli.planning.inputs import PlanInputs, PlannedSite
 from raflora.cli.support.formatting import NOTHING, human_seconds, named
 from raflora.cli.support.output import open_table
 from raflora.common.privacy.noise import gaussian_mu

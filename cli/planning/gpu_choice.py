@@ -3,8 +3,9 @@
 from dataclasses import dataclass, replace
 from typing import Any
 
-from raflora.cli.planning.cost import PlanInputs, footprint_at
+from raflora.cli.planning.cost import footprint_at
 from raflora.cli.planning.footprint import FRAMEWORK_BYTES, Footprint
+from raflora.cli.planning.inputs import PlanInputs
 from raflora.common.text.formatting import human_bytes
 from raflora.worker.agent.profiling.choice import MemorySetting, Trial, best_setting, next_setting
 from raflora.worker.agent.profiling.proposal import default_levels

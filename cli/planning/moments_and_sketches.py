@@ -1,8 +1,9 @@
 """The sizes of input moments and of a basis sketch: in a plan, and as a site is told when it joins or probes."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
 
+from raflora.cli.planning.inputs import PlanInputs
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.moments_and_sketches.basis_sketch import sketch_host_bytes, sketch_layout, sketch_rank
@@ -16,14 +17,20 @@ from raflora.worker.agent.guard.report_offer import offer_by_settings
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.config import WorkerConfig
 
-if TYPE_CHECKING:
-    from raflora.cli.planning.cost import PlanInputs
-
 _VALUE_BYTES = 2  # the least that a value takes on the wire; a handshake does not tell the dtype
 _GIB = 1 << 30
 
 
-def update_bytes_with_moments(inputs: "PlanInputs", trained: AdapterSpec, rank: int) -> int:
+@dataclass(frozen=True)
+class FurtherSize:
+    """A size that is 0 in a default federation, with its names in the plan's JSON and table."""
+
+    key: str
+    title: str
+    size_bytes: int
+
+
+def update_bytes_with_moments(inputs: PlanInputs, trained: AdapterSpec, rank: int) -> int:
     """Return the size of an update of these shapes with its input moments. A site of unknown size counts as large."""
     config = inputs.config
     spec = with_moments(trained, config.adapter.global_rank)
@@ -35,14 +42,18 @@ def update_bytes_with_moments(inputs: "PlanInputs", trained: AdapterSpec, rank: 
     return vector_bytes(spec, rank) + wide_core_bytes(inputs.spec, config.adapter.global_rank) * has_wide_cores
 
 
-def sketch_sizes(inputs: "PlanInputs", rank: int) -> tuple[int, int]:
+def sketch_sizes(inputs: PlanInputs, rank: int) -> tuple[FurtherSize, FurtherSize]:
     """Return what a site uploads for bases from the data, and the host memory for it. With DP-SGD, it sends nothing."""
     adapter = inputs.config.adapter
-    if not adapter.has_data_bases or inputs.setting.is_private:
-        return 0, 0
-    layout = sketch_layout(inputs.spec, rank, adapter.global_rank, adapter.wire_dtype)
-    upload = vector_bytes(layout.spec, layout.rank) if inputs.config.aggregation.masked else layout.size_bytes
-    return upload, sketch_host_bytes(inputs.trained_spec.per_rank, rank, adapter.global_rank)
+    upload = host = 0
+    if adapter.has_data_bases and not inputs.setting.is_private:
+        layout = sketch_layout(inputs.spec, rank, adapter.global_rank, adapter.wire_dtype)
+        upload = vector_bytes(layout.spec, layout.rank) if inputs.config.aggregation.masked else layout.size_bytes
+        host = sketch_host_bytes(inputs.trained_spec.per_rank, rank, adapter.global_rank)
+    return (
+        FurtherSize("sketch_bytes", "basis sketch, once", upload),
+        FurtherSize("sketch_host_bytes", "host memory, sketch", host),
+    )
 
 
 def sketch_advice(config: WorkerConfig, handshake: HandshakeResult, per_rank: int, rank: int) -> Iterator[str]:

@@ -15,10 +15,11 @@ from cyclopts.validators import Number
 
 from raflora.cli.planning.census import Census, ResolvedSites, sites_of
 from raflora.cli.planning.checkpoint_shapes import estimate_shapes, exact_shapes, image_tokens_note
-from raflora.cli.planning.cost import Links, PlanInputs, plan_federation
+from raflora.cli.planning.cost import plan_federation
 from raflora.cli.planning.dp_forecast import forecast_private, private_json, private_screen, private_sentence
 from raflora.cli.planning.footprint import DTYPE_BYTES, BaseFacts, StepSetting
 from raflora.cli.planning.gpu_choice import Gpu, choose_for_gpu
+from raflora.cli.planning.inputs import Links, PlanInputs
 from raflora.cli.planning.round_time import Cores
 from raflora.cli.planning.rounds import with_planned_rounds, with_sized_training
 from raflora.cli.planning.sums_forecast import forecast_sums
@@ -50,6 +51,7 @@ from raflora.worker.agent.profiling.choice import quantizations_for, settings_by
 from raflora.worker.config import ModelConfig, WorkerConfig
 from raflora.worker.device.offloading import offloads_for
 from raflora.worker.policy_config import PrivacyPolicy
+from raflora.worker.trainer_protocol import ModelOrder
 
 _MAX_LENGTH = 256  # the worker's default
 _GIVE_SHAPES = "set adapter.spec to a file from `raflora spec`, or pass --model FOLDER_OR_ID (no weights are read)"
@@ -466,7 +468,6 @@ def _shapes_of_model(config: CoordinatorConfig, model: str, *, offline: bool) ->
 def _built_shapes(config: CoordinatorConfig, model: str, *, offline: bool) -> tuple[AdapterSpec, BaseFacts]:
     load_libraries("list the model's layers")
     from raflora.worker.trainer.model.shapes import shapes_of  # noqa: PLC0415 - torch is slow and optional
-    from raflora.worker.trainer_protocol import ModelOrder  # noqa: PLC0415
 
     request = ModelOrder(
         task=config.model.task,

@@ -2,7 +2,8 @@
 
 from dataclasses import replace
 
-from raflora.cli.planning.cost import PlanInputs, plan_federation, training_seconds
+from raflora.cli.planning.cost import plan_federation, training_seconds
+from raflora.cli.planning.inputs import PlanInputs
 from raflora.common.recipe.round_plan import evaluation_interval, plan_rounds
 from raflora.common.tasks import CUSTOM
 from raflora.coordinator.federation.state import Client

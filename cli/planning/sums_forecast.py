@@ -8,7 +8,8 @@ from statistics import fmean
 from typing import Any
 
 from raflora.cli.manual import pages_folder
-from raflora.cli.planning.cost import PlanInputs, weights_of
+from raflora.cli.planning.cost import weights_of
+from raflora.cli.planning.inputs import PlanInputs
 from raflora.common.lora.head_statistics import output_layer_for
 from raflora.common.privacy.noise import Budget, whole_variance
 from raflora.common.tasks import CAUSAL_LM

@@ -12,10 +12,11 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.planning.cost import FederationPlan, LevelPlan, PlanInputs, PlannedPartition, PlannedSite
+from raflora.cli.planning.cost import FederationPlan, LevelPlan, PlannedPartition
 from raflora.cli.planning.dp_forecast import FEWEST_RECORDS, small_sites
 from raflora.cli.planning.footprint import FLOAT32_BYTES, FRAMEWORK_BYTES
 from raflora.cli.planning.gpu_choice import GpuChoice
+from raflora.cli.planning.inputs import PlanInputs, PlannedSite
 from raflora.cli.planning.whole_time import WholeTime
 from raflora.cli.support.formatting import NOTHING, counted, human_seconds, named, percent, plain, rank_range
 from raflora.cli.support.output import finite, open_table
@@ -44,13 +45,6 @@ class PlanAssumptions:
     plans_rounds: bool = False  # the coordinator will choose their number, from the speeds that it measures
     gpu: GpuChoice | None = None  # None: no GPU's size was given
     whole_time: WholeTime | None = None  # None: no data was given
-
-
-@dataclass(frozen=True)
-class _Row:
-    name: str
-    cell: Callable[[LevelPlan], str]
-    basis: str
 
 
 def plan_screen(plan: FederationPlan, assumed: PlanAssumptions) -> Group:
@@ -152,7 +146,7 @@ def _level_json(level: LevelPlan) -> dict[str, Any]:
         "patch_bytes": level.patch_bytes,
         "update_bytes": level.update_bytes,
         "statistics_bytes": level.statistics_bytes,
-        "sketch_bytes": level.sketch_bytes,
+        level.further_upload.key: level.further_upload.size_bytes,
         "drift_disk_bytes": level.drift_disk_bytes,
         "factors_bytes": footprint.factors_bytes,
         "gradient_bytes": footprint.gradient_bytes,
@@ -162,7 +156,7 @@ def _level_json(level: LevelPlan) -> dict[str, Any]:
     estimated: dict[str, Any] = {
         "activation_bytes": footprint.activation_bytes or None,
         "example_gradient_bytes": footprint.example_gradient_bytes,
-        "sketch_host_bytes": level.sketch_host_bytes,
+        level.further_host.key: level.further_host.size_bytes,
         "offloaded_bytes": footprint.offloaded_bytes,
         "host_bytes": footprint.host_bytes,
         "framework_bytes": FRAMEWORK_BYTES,
@@ -244,44 +238,46 @@ def _sites_table(sites: Sequence[PlannedSite]) -> Table:
 def _levels_table(levels: Sequence[LevelPlan], assumed: PlanAssumptions) -> Table:
     """Render one row per quantity and one column per rank, with the basis of each row."""
     table = open_table("rank", *(f">{level.rank}" for level in levels), "basis")
-    for row in _rows(assumed):
-        cells = [row.cell(level) for level in levels]
+    for rows in zip(*(_rows(level, assumed.inputs) for level in levels), strict=True):
+        name, _, basis = rows[0]
+        cells = [cell for _, cell, _ in rows]
         if any(cell != NOTHING for cell in cells):
-            basis = ESTIMATED if row.basis == EXACT and assumed.inputs.base.is_estimated else row.basis
-            table.add_row(row.name, *cells, Text(basis, _STYLES[basis]))
+            basis = ESTIMATED if basis == EXACT and assumed.inputs.base.is_estimated else basis
+            table.add_row(name, *cells, Text(basis, _STYLES[basis]))
     return table
 
 
-def _rows(assumed: PlanAssumptions) -> tuple[_Row, ...]:
-    inputs = assumed.inputs
+def _rows(level: LevelPlan, inputs: PlanInputs) -> tuple[tuple[str, str, str], ...]:
+    """Return the name, the figure and the basis of each quantity at one rank."""
     base_basis = EXACT if inputs.setting.quantization == "none" else ESTIMATED
     is_given = any(site.profile.examples_per_second and not site.profile.measured for site in inputs.sites)
     speed_basis = GIVEN if is_given else MEASURED
+    others = level.footprint.factors_bytes // FLOAT32_BYTES - level.lora_parameters
     return (
-        _Row("sites", lambda level: str(len(level.sites)), GIVEN),
-        _Row("LoRA parameters", lambda level: _millions(level.lora_parameters), EXACT),
-        _Row("other trained parameters", _other_parameters, EXACT),
-        _Row("first download", lambda level: _size(level.replica_bytes), EXACT),
-        _Row("download per round", lambda level: _size(level.download_bytes), EXACT),
-        _Row("upload per round", lambda level: _size(level.update_bytes), EXACT),
-        _Row("head statistics, once", lambda level: _size(level.statistics_bytes), EXACT),
-        _Row("basis sketch, once", lambda level: _size(level.sketch_bytes), EXACT),
-        _Row("drift files on disk", lambda level: _size(level.drift_disk_bytes), EXACT),
-        _Row("factors, gradients, optimizer", lambda level: _size(level.footprint.trained_bytes), EXACT),
-        _Row("frozen directions", lambda level: _size(level.footprint.remainder_bytes), EXACT),
-        _Row("base weights", lambda level: _size(level.footprint.base_bytes), base_basis),
-        _Row("activations", lambda level: _size(level.footprint.activation_bytes), ESTIMATED),
-        _Row("per-example gradients", lambda level: _size(level.footprint.example_gradient_bytes), ESTIMATED),
-        _Row("offloaded", lambda level: _size(level.footprint.offloaded_bytes), ESTIMATED),
-        _Row("memory, minimum", lambda level: _size(level.least_bytes), ESTIMATED),
-        _Row("memory, full speed", lambda level: _size(level.footprint.total_bytes), ESTIMATED),
-        _Row("memory, probed", lambda level: _size(level.measured_bytes), MEASURED),
-        _Row("device memory", lambda level: _size(level.memory_bytes), MEASURED),
-        _Row("host memory, offloading", lambda level: _size(level.footprint.host_bytes), ESTIMATED),
-        _Row("host memory, sketch", lambda level: _size(level.sketch_host_bytes), ESTIMATED),
-        _Row("training per round", lambda level: _time(level.training_seconds), speed_basis),
-        _Row("coding per round", lambda level: _time(level.coding_seconds), ESTIMATED),
-        _Row("transfers per round", lambda level: _time(level.transfer_seconds), ESTIMATED),
+        ("sites", str(len(level.sites)), GIVEN),
+        ("LoRA parameters", _millions(level.lora_parameters), EXACT),
+        ("other trained parameters", _millions(others) if others else NOTHING, EXACT),
+        ("first download", _size(level.replica_bytes), EXACT),
+        ("download per round", _size(level.download_bytes), EXACT),
+        ("upload per round", _size(level.update_bytes), EXACT),
+        ("head statistics, once", _size(level.statistics_bytes), EXACT),
+        (level.further_upload.title, _size(level.further_upload.size_bytes), EXACT),
+        ("drift files on disk", _size(level.drift_disk_bytes), EXACT),
+        ("factors, gradients, optimizer", _size(level.footprint.trained_bytes), EXACT),
+        ("frozen directions", _size(level.footprint.remainder_bytes), EXACT),
+        ("base weights", _size(level.footprint.base_bytes), base_basis),
+        ("activations", _size(level.footprint.activation_bytes), ESTIMATED),
+        ("per-example gradients", _size(level.footprint.example_gradient_bytes), ESTIMATED),
+        ("offloaded", _size(level.footprint.offloaded_bytes), ESTIMATED),
+        ("memory, minimum", _size(level.least_bytes), ESTIMATED),
+        ("memory, full speed", _size(level.footprint.total_bytes), ESTIMATED),
+        ("memory, probed", _size(level.measured_bytes), MEASURED),
+        ("device memory", _size(level.memory_bytes), MEASURED),
+        ("host memory, offloading", _size(level.footprint.host_bytes), ESTIMATED),
+        (level.further_host.title, _size(level.further_host.size_bytes), ESTIMATED),
+        ("training per round", _time(level.training_seconds), speed_basis),
+        ("coding per round", _time(level.coding_seconds), ESTIMATED),
+        ("transfers per round", _time(level.transfer_seconds), ESTIMATED),
     )
 
 
@@ -384,11 +380,6 @@ def _missing_for_time(inputs: PlanInputs, ranks: Sequence[int]) -> list[str]:
 
 
 _STYLES = {EXACT: "green", MEASURED: "green", ESTIMATED: "yellow", GIVEN: "dim"}
-
-
-def _other_parameters(level: LevelPlan) -> str:
-    beside = level.footprint.factors_bytes // 4 - level.lora_parameters
-    return _millions(beside) if beside else NOTHING
 
 
 def _size(size_bytes: int) -> str:

@@ -4,7 +4,8 @@ from dataclasses import asdict, dataclass
 from math import ceil
 from typing import Any
 
-from raflora.cli.planning.cost import FederationPlan, PlanInputs
+from raflora.cli.planning.cost import FederationPlan
+from raflora.cli.planning.inputs import PlanInputs
 from raflora.common.recipe.rules import has_local_pass
 from raflora.common.text.durations import approximate_duration
 from raflora.coordinator.config import CoordinatorConfig

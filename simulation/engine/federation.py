@@ -308,26 +308,11 @@ class _RoundDriver(Driver):
         """Aggregate and publish the round, or abort it with the reason. A private federation gives its step."""
         setup = self.setup
         state = self.checkpoint.state
+        previous = self.checkpoint.adapter
         started = time.perf_counter()
         inputs = [updates[contribution.client_id] for contribution in command.inputs if total is None]
         try:
-            options = setup.manifest.aggregation.options
-            balances = setup.manifest.balances_slices
-            rule = change_rule(setup.manifest, state)
-            run = setup.work.run if isinstance(setup.work, ParallelWork) else map
-            previous = self.checkpoint.adapter
-            earlier = self.checkpoint.earlier
-            momentum = momentum_of(command, setup.manifest, lambda _: earlier or previous)
-            if setup.manifest.protection.is_masked:
-                trained = {each.client_id: self._trained[each.client_id] for each in inputs}
-                attempt = Attempt("", command.number, command.attempt)
-                total = total or secure_sum(setup.manifest, attempt, trained, state.change_bounds)
-                merged = apply_sum(previous, total, options, state.rank_levels, momentum, balances=balances)
-            else:
-                merged = aggregate_adapters(
-                    previous, inputs, options, state.rank_levels, rule, run=run, momentum=momentum, balances=balances
-                )
-            merged = finish_round(merged, command, setup.manifest, state.rank_levels, previous.tensors.__getitem__)
+            merged = self._merge(command, inputs, total)
             digest = digest_of(encode(merged.adapter))
             base = accumulated(self.checkpoint.base, merged.base_changes)
             report = merged.report
@@ -364,6 +349,28 @@ class _RoundDriver(Driver):
             momenta=self._momenta,
         )
         self.ask(Publish(command.number, command.attempt, digest, json.dumps(record), replica))
+
+    def _merge(
+        self, command: Aggregate, inputs: Sequence[EffectiveUpdate], total: MaskedSum | None
+    ) -> AggregationResult:
+        manifest = self.setup.manifest
+        state = self.checkpoint.state
+        previous = self.checkpoint.adapter
+        options = manifest.aggregation.options
+        balances = manifest.balances_slices
+        momentum = momentum_of(command, manifest, lambda _: self.checkpoint.earlier or previous)
+        if manifest.protection.is_masked:
+            trained = {each.client_id: self._trained[each.client_id] for each in inputs}
+            attempt = Attempt("", command.number, command.attempt)
+            total = total or secure_sum(manifest, attempt, trained, state.change_bounds)
+            merged = apply_sum(previous, total, options, state.rank_levels, momentum, balances=balances)
+        else:
+            rule = change_rule(manifest, state)
+            run = self.setup.work.run if isinstance(self.setup.work, ParallelWork) else map
+            merged = aggregate_adapters(
+                previous, inputs, options, state.rank_levels, rule, run=run, momentum=momentum, balances=balances
+            )
+        return finish_round(merged, command, manifest, state.rank_levels, previous.tensors.__getitem__)
 
     def _next_drifts(self, merged: Adapter, replica: ReplicaRecord | None, inputs: Sequence[EffectiveUpdate]) -> Drifts:
         manifest = self.setup.manifest

@@ -12,7 +12,7 @@ from rich.console import Console
 
 from raflora.cli.main import main
 from raflora.cli.planning import tables as plan_tables
-from raflora.cli.planning.cost import PlannedSite
+from raflora.cli.planning.inputs import PlannedSite
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.lora.codec import Layout, WireDtype
 

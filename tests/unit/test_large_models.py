@@ -11,8 +11,9 @@ import pytest
 from plans import LLAMA, SMALL, STEP, config_of, site
 
 from raflora.cli.main import main
-from raflora.cli.planning.cost import PlanInputs, plan_federation
+from raflora.cli.planning.cost import plan_federation
 from raflora.cli.planning.footprint import footprint_of
+from raflora.cli.planning.inputs import PlanInputs
 from raflora.cli.setup.model_files import read_metadata
 from raflora.cli.support.roles import settings_of
 from raflora.common.lora.adapter import AdapterSpec, TensorShape, check_rank

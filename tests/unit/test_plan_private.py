@@ -12,8 +12,8 @@ from plans import LLAMA, SMALL, STEP, config_of, site, told_plan
 
 from benchmarks.private_picture import RESULTS, costs_in, measured
 from raflora.cli.main import main
-from raflora.cli.planning.cost import PlanInputs
 from raflora.cli.planning.dp_forecast import CORE, PrivateForecast, forecast_private, noise_multipliers, signal_to_noise
+from raflora.cli.planning.inputs import PlanInputs
 from raflora.worker.agent.privacy.accounting import noise_for
 from raflora.worker.policy_config import PrivacyPolicy
 

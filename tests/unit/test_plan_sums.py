@@ -8,7 +8,7 @@ import pytest
 from plans import LLAMA, SMALL, STEP, config_of, site
 
 from benchmarks.private_picture import rows_in
-from raflora.cli.planning.cost import PlanInputs
+from raflora.cli.planning.inputs import PlanInputs
 from raflora.cli.planning.sums_forecast import Range, forecast_sums
 from raflora.common.lora.adapter import AdapterSpec, TensorShape
 from raflora.worker.policy_config import PrivacyPolicy

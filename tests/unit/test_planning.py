@@ -11,15 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from plans import HIDDEN, LAYERS, LLAMA, SMALL, STEP, config_of, site
 
-from raflora.cli.planning.cost import (
-    AGGREGATION_FLOPS,
-    FederationPlan,
-    Links,
-    PlanInputs,
-    PlannedSite,
-    plan_federation,
-    training_seconds,
-)
+from raflora.cli.planning.cost import AGGREGATION_FLOPS, FederationPlan, plan_federation, training_seconds
 from raflora.cli.planning.footprint import (
     FRAMEWORK_BYTES,
     GPU_TILE_BYTES,
@@ -30,6 +22,7 @@ from raflora.cli.planning.footprint import (
     count_trained_parameters,
     footprint_of,
 )
+from raflora.cli.planning.inputs import Links, PlanInputs, PlannedSite
 from raflora.cli.planning.round_time import coding_seconds
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
@@ -430,4 +423,4 @@ def test_the_plan_counts_the_sketchs_host_memory_and_a_long_rounds_wide_cores() 
     settings = {**cores, **secure, "adapter__global_rank": 8, "rounds__min_clients": 3}
     short, long = (planned(THREE, **settings, training__local_steps=steps).levels[0] for steps in (128, 129))
     assert long.update_bytes - short.update_bytes == 2 * len(SMALL.modules) * 8 * 8
-    assert short.sketch_host_bytes == 8 * 8 * SMALL.per_rank
+    assert short.further_host.size_bytes == 8 * 8 * SMALL.per_rank

@@ -6,8 +6,9 @@ from dataclasses import replace
 import pytest
 
 from raflora.cli.main import app, main
-from raflora.cli.planning.cost import PlanInputs, PlannedSite, plan_federation
+from raflora.cli.planning.cost import plan_federation
 from raflora.cli.planning.footprint import BaseFacts, StepSetting
+from raflora.cli.planning.inputs import PlanInputs, PlannedSite
 from raflora.cli.planning.whole_time import Timings, whole_time
 from raflora.cli.setup.init import proposed_settings
 from raflora.cli.setup.init_options import ModelOptions, UpdateOptions
