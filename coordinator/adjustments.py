@@ -78,18 +78,6 @@ def _passes(config: CoordinatorConfig, given: Mapping[str, str]) -> float:
     return _validated("rounds", config.rounds, {"passes": given[PASSES]}).passes or 0.0
 
 
-def budget_warning(transition: Transition, request: ChangeTraining) -> str:
-    """Return what an accepted change means for the sites with a privacy budget, or "" if it does not concern them."""
-    private = sum(client.profile.privacy is not None for client in transition.state.enrolled_to_train)
-    changes_steps = request.num_rounds or request.passes or request.settings.keys() & set(STEP_SETTINGS)
-    if not (private and transition.events and changes_steps):
-        return ""
-    return (
-        f"{private} of the sites divided a privacy budget among the rounds that were announced. With fewer rounds they "
-        "keep their noise. With more rounds or steps they add noise or stop"
-    )
-
-
 def kept_rounds(state: State, keep_rounds: int) -> list[int]:
     """Return the rounds whose adapters are not deleted, in ascending order."""
     required = state.required_blobs

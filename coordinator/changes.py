@@ -16,7 +16,7 @@ class ChangeNotifier:
 
     def __init__(self) -> None:
         self.version = 0
-        self.is_over = False
+        self.is_over = False  # the engine is shutting down
         self._latest_version: dict[str, int] = {}  # client ID -> the latest version that affects the client
         self._latest_broadcast = 0
         self._waiting: defaultdict[str, set[asyncio.Event]] = defaultdict(set)
@@ -34,17 +34,21 @@ class ChangeNotifier:
             self._wake([*concerned, _ANY])
 
     def end(self) -> None:
-        """End all current and future waits."""
+        """End all current and future waits, so that a graceful shutdown does not wait for the longest poll."""
         self.is_over = True
         self._wake(list(self._waiting))
 
-    async def wait(self, version: int, timeout_seconds: float) -> None:
-        """Wait until the version is newer than `version`, or until the timeout."""
+    async def wait(self, version: int, timeout_seconds: float) -> int:
+        """Wait until the version is newer than `version`, or until the timeout, and return the current version."""
         if self.version == version:
             await self._sleep(_ANY, timeout_seconds)
+        return self.version
 
     async def wait_for_news(self, client_id: str, version: int, timeout_seconds: float) -> None:
-        """Wait until a version newer than `version` affects the client, or until the timeout."""
+        """Wait until a version newer than `version` affects the client, or until the timeout.
+
+        That is a version in which a round opens, the federation finishes, or an event names the client.
+        """
         if max(self._latest_broadcast, self._latest_version.get(client_id, 0)) <= version:
             await self._sleep(client_id, timeout_seconds)
 

@@ -12,7 +12,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import ParamSpec
 
 import structlog
 
@@ -41,7 +40,6 @@ _MAX_IDLE_SECONDS = 5.0
 _FULL_DISK_PAUSE_SECONDS = 0.5  # keeps overdue events from being retried in a busy loop
 _RETRY_WINDOW_SECONDS = 120.0  # workers back off for at most 30 seconds, and a call can take as long
 
-P = ParamSpec("P")
 
 log = structlog.get_logger()
 
@@ -88,7 +86,7 @@ class Engine:
         self._started_at = self._clock.now()
         self._snapshot_due_at = self._sequence + SNAPSHOT_EVERY
         self._queue: asyncio.Queue[_PendingRequest] = asyncio.Queue(MAX_QUEUE)
-        self._changes = ChangeNotifier()
+        self.changes = ChangeNotifier()
         self._heard_at: dict[str, float] = {}
         self._progress_at: dict[str, float] = {}
         self._unheard: set[str] = set()
@@ -132,32 +130,6 @@ class Engine:
         if self._has_ended:
             _refuse(waiting, _shutdown_error())
         return await waiting.answer
-
-    @property
-    def version(self) -> int:
-        """The version of the state, for use with `wait_for_change`."""
-        return self._changes.version
-
-    @property
-    def is_stopping(self) -> bool:
-        """Whether the engine is shutting down, so that callers should stop waiting for changes."""
-        return self._changes.is_over
-
-    async def wait_for_change(self, version: int, timeout_seconds: float) -> int:
-        """Wait until the version differs from `version` or the timeout expires, and return the current version."""
-        await self._changes.wait(version, timeout_seconds)
-        return self.version
-
-    async def wait_for_news(self, client_id: str, version: int, timeout_seconds: float) -> None:
-        """Wait for a newer version that affects the client.
-
-        That is a version in which a round opens, the federation finishes, or an event names the client.
-        """
-        await self._changes.wait_for_news(client_id, version, timeout_seconds)
-
-    async def stop_waiting(self) -> None:
-        """End all waits for a change, so that a graceful shutdown does not wait for the longest poll."""
-        self._changes.end()
 
     def hear(self, client_id: str) -> None:
         """Record, in memory only, that the client is alive."""
@@ -295,7 +267,7 @@ class Engine:
     async def _commit(self, events: list[Event], state: State, now: float) -> None:
         entries = [entry_of(event, self._sequence + 1 + i, now) for i, event in enumerate(events)]
         try:
-            await self._write(self._journal.append, self._federation, entries)
+            await self._write(partial(self._journal.append, self._federation, entries))
         except NotLeader:
             raise
         except JournalConflict:
@@ -312,11 +284,11 @@ class Engine:
         is_for_all = state.phase is Phase.FINISHED or any(
             isinstance(event, RoundOpened | StepOpened) for event in events
         )
-        self._changes.announce(map(_client_of, events), is_for_all=is_for_all)
+        self.changes.announce(map(_client_of, events), is_for_all=is_for_all)
 
     async def _save_snapshot(self) -> None:
         try:
-            await self._write(self._write_snapshot, self._sequence, self.state)
+            await self._write(partial(self._write_snapshot, self._sequence, self.state))
         except (TooBusy, Unavailable) as error:  # the events are recorded; a restart just has more to replay
             log.warning("no snapshot", why=str(error))
 
@@ -326,9 +298,9 @@ class Engine:
         self._journal.save_snapshot(self._federation, sequence, snapshot)
         self._snapshot_due_at = sequence + max(SNAPSHOT_EVERY, len(snapshot) // SNAPSHOT_BYTES_PER_EVENT)
 
-    async def _write(self, work: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
+    async def _write(self, work: Callable[[], None]) -> None:
         try:
-            await asyncio.get_running_loop().run_in_executor(self._writer, partial(work, *args, **kwargs))
+            await asyncio.get_running_loop().run_in_executor(self._writer, work)
         except NotLeader as error:
             self.not_first = error
             raise

@@ -161,7 +161,8 @@ async def _run(
     """Serve from a state folder that no other process writes to."""
     blobs = FileBlobs(folder / "blobs")
     leadership = resources.leadership if resources else None
-    owner = Owner(config.name, leadership.journal_name) if leadership is not None else _owner_of(config)
+    journal_name = public_name(config.store.journal) if config.store.journal else ""
+    owner = Owner(config.name, leadership.journal_name if leadership else journal_name)
     claim_state_folder(folder, owner, blobs)
     blobs.sweep()
     journal = open_journal()
@@ -243,7 +244,7 @@ async def _serve(
             log.info("stopping")
         finally:
             await healthy.enter_graceful_shutdown()
-            await service.engine.stop_waiting()
+            service.engine.changes.end()
             await server.stop(_GRACE_SECONDS if stopping.is_set() else _FAILED_GRACE_SECONDS)
             for task in running:
                 task.cancel()
@@ -287,10 +288,6 @@ def _with_initial_settings(config: CoordinatorConfig, state: State, blobs: FileB
     if original != config:
         log.info("going on with what the federation was founded with, where the settings say otherwise")
     return original
-
-
-def _owner_of(config: CoordinatorConfig) -> Owner:
-    return Owner(config.name, public_name(config.store.journal) if config.store.journal else "")
 
 
 def _bind(server: grpc.aio.Server, listen: str, security: Security) -> str:

@@ -302,7 +302,7 @@ class CoordinatorService:
             raise InvalidRequest(f"client {client_id!r}: wait_seconds {wait_seconds}; a finite number is expected")
         deadline = self.engine.now + min(max(wait_seconds, 0.0), MAX_POLL_SECONDS)
         while True:
-            version = self.engine.version
+            version = self.engine.changes.version
             await self.known_member(client_id, enrol_key)
             if not self.sessions.is_newest(client_id, session):
                 raise conflict_of(client_id)  # otherwise a dead caller would take the task from its successor
@@ -313,11 +313,11 @@ class CoordinatorService:
                 if task is not None:
                     return task
             left = deadline - self.engine.now
-            if left <= 0 or self.engine.state.phase is Phase.FINISHED or self.engine.is_stopping:
+            if left <= 0 or self.engine.state.phase is Phase.FINISHED or self.engine.changes.is_over:
                 return None
             # A polling client is alive, so wake up often enough to record that before its lease expires.
             longest = self.config.rounds.lease_ttl_seconds / 3
-            await self.engine.wait_for_news(client_id, version, min(left, longest))
+            await self.engine.changes.wait_for_news(client_id, version, min(left, longest))
 
     def holds_lease(self, client_id: str, lease_token: int, progress: Progress) -> bool:
         """Record a worker's progress, and return whether its lease is still valid."""
@@ -384,23 +384,20 @@ class CoordinatorService:
 
     def explanation(self, *, to_sites: bool = False) -> str:
         """Return one sentence that explains what the federation is waiting for."""
-        return self._explained(to_sites=to_sites)
+        if self.context.is_founding:
+            return "initializing from adapter.spec"
+        known = self.engine.state, self.engine.now
+        return explain(*known) + self.counters.loading.beside(*known, to_sites=to_sites) + self._too_few_organizations()
 
     def explanation_to_sites(self) -> str:
         """Return the explanation for workers. For large cohorts it is slow to build, so it is cached for a second."""
         state = self.engine.state
         if state.open is None or len(state.open.assignments) < _LARGE_COHORT:
-            return self._explained(to_sites=True)
+            return self.explanation(to_sites=True)
         moment = state.open.number, state.attempt, state.phase, int(self.engine.now)
         if self._cached_explanation is None or self._cached_explanation[0] != moment:
-            self._cached_explanation = moment, self._explained(to_sites=True)
+            self._cached_explanation = moment, self.explanation(to_sites=True)
         return self._cached_explanation[1]
-
-    def _explained(self, *, to_sites: bool) -> str:
-        if self.context.is_founding:
-            return "initializing from adapter.spec"
-        known = self.engine.state, self.engine.now
-        return explain(*known) + self.counters.loading.beside(*known, to_sites=to_sites) + self._too_few_organizations()
 
     def _too_few_organizations(self) -> str:
         """Return the end of an explanation if secure aggregation lacks organizations, or an empty string."""

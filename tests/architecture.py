@@ -103,7 +103,6 @@ IMPORTERS: Mapping[str, tuple[str, ...]] = {
     "coordinator/moments_and_sketches/moment_merge.py": ("coordinator/aggregation/round.py",),
     "coordinator/moments_and_sketches/moment_warnings.py": (
         "coordinator/global_adapter/merging.py",
-        "coordinator/servicers/admin.py",
         "coordinator/watching/warnings.py",
     ),
     "coordinator/moments_and_sketches/sketch_uploads.py": ("coordinator/incoming/updates.py",),

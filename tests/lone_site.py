@@ -84,7 +84,7 @@ class Site:
         engine = self.service.engine
         version = -1
         while engine.state.round < rounds:
-            version = await engine.wait_for_change(version, 30.0)
+            version = await engine.changes.wait(version, 30.0)
         return engine.state.adapter_digest
 
 

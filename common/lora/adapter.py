@@ -92,8 +92,7 @@ class AdapterSpec:
 
 def count_parameters(spec: AdapterSpec, rank: int) -> int:
     """Return the number of parameters in an adapter of this rank."""
-    factors = sum(module.out_features + module.in_features for module in spec.modules)
-    return rank * factors + sum(prod(tensor.shape) for tensor in spec.tensors)
+    return rank * spec.per_rank + sum(prod(tensor.shape) for tensor in spec.tensors)
 
 
 @dataclass(frozen=True)

@@ -116,8 +116,11 @@ def decode(content: bytes | memoryview, layout: Layout, whose: str) -> Adapter:
     view = memoryview(content)
     check_header(bytes(view[: start_bytes(layout)]), view.nbytes, layout, whose)
     _check_finite(view, layout, whose)
-    modules = {module.name: _factors(view, layout, module.name) for module in layout.spec.modules}
-    tensors = {tensor.name: _array(view, layout, tensor.name) for tensor in layout.spec.tensors}
+    arrays = {name: _raw(view, layout, name).astype(np.float32).reshape(shape) for name, shape in layout.shapes.items()}
+    modules = {
+        m.name: Factors(arrays[name_of_lora_A(m.name)], arrays[name_of_lora_B(m.name)]) for m in layout.spec.modules
+    }
+    tensors = {tensor.name: arrays[tensor.name] for tensor in layout.spec.tensors}
     return Adapter(modules, tensors)
 
 
@@ -322,16 +325,6 @@ def _by_wire_name(adapter: Adapter) -> dict[str, Array]:
         arrays[name_of_lora_A(name)] = factors.lora_A
         arrays[name_of_lora_B(name)] = factors.lora_B
     return arrays
-
-
-def _factors(content: memoryview, layout: Layout, module: str) -> Factors:
-    return Factors(
-        lora_A=_array(content, layout, name_of_lora_A(module)), lora_B=_array(content, layout, name_of_lora_B(module))
-    )
-
-
-def _array(content: memoryview, layout: Layout, name: str) -> Array:
-    return _raw(content, layout, name).astype(np.float32).reshape(layout.shapes[name])
 
 
 def _raw(content: bytes | memoryview, layout: Layout, name: str) -> np.ndarray[Any, np.dtype[Any]]:

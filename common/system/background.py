@@ -17,3 +17,15 @@ async def in_background(work: Awaitable[Result]) -> AsyncIterator[asyncio.Future
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
+
+
+async def first_to_end(*works: Awaitable[Result]) -> Result:
+    """Return the result of the work that ends first, or of the earliest given among several. The rest are canceled."""
+    tasks = [asyncio.ensure_future(work) for work in works]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return next(task for task in tasks if task.done()).result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

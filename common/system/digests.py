@@ -30,20 +30,20 @@ class Hasher:
     def __init__(self) -> None:
         self._sha256 = hashlib.sha256()
         self._gmac = _CIPHER.encryptor()
-        self._size_bytes = 0
+        self.size_bytes = 0
         self._is_remembered = False
 
     def update(self, data: bytes | memoryview) -> None:
         """Add the next bytes."""
         self._sha256.update(data)
-        self._size_bytes += len(data)
+        self.size_bytes += len(data)
         if not self._is_remembered:
             self._gmac.authenticate_additional_data(data)
 
     def hexdigest(self) -> str:
         """Return the digest of the bytes so far."""
         digest = self._sha256.hexdigest()
-        if self._size_bytes >= _CHUNK_BYTES and not self._is_remembered:
+        if self.size_bytes >= _CHUNK_BYTES and not self._is_remembered:
             self._is_remembered = True
             self._gmac.finalize()
             with _lock:

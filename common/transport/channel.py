@@ -9,7 +9,7 @@ import ipaddress
 import json
 import socket
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
@@ -17,6 +17,7 @@ import grpc
 import grpc.aio
 
 from raflora.common.errors import ConfigError
+from raflora.common.system.file_stamp import FileStamp, file_stamp_of
 
 if TYPE_CHECKING:
     from raflora.common.transport.proxy import Proxy
@@ -45,17 +46,6 @@ class Keepalive:
     connection_seconds: float = 3600.0
     connection_grace_seconds: float = 300.0  # time for calls in progress to finish; new calls open a new connection
 
-    def scaled(self, factor: float) -> "Keepalive":
-        """Return a copy with all durations multiplied by `factor`."""
-        return replace(
-            self,
-            client_ping_seconds=self.client_ping_seconds * factor,
-            server_ping_seconds=self.server_ping_seconds * factor,
-            timeout_seconds=self.timeout_seconds * factor,
-            connection_seconds=self.connection_seconds * factor,
-            connection_grace_seconds=self.connection_grace_seconds * factor,
-        )
-
 
 # For clients that can fail over: detects a dead coordinator within 20 s. Servers allow a client ping every 10 s.
 FAILOVER_KEEPALIVE = Keepalive(client_ping_seconds=12.0, timeout_seconds=8.0)
@@ -68,6 +58,11 @@ class Tls:
     ca_file: Path | None = None
     certificate_file: Path | None = None
     key_file: Path | None = None
+
+    @property
+    def stamps(self) -> tuple[FileStamp, ...]:
+        """What changes when one of the files is rewritten."""
+        return tuple(map(file_stamp_of, (self.ca_file, self.certificate_file, self.key_file)))
 
     def read(self) -> "Pem":
         """Read the current content of the files. Raises ConfigError if a file cannot be read."""

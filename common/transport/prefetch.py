@@ -122,14 +122,10 @@ class _Piece:
             self._outcome.set_exception(error)
         with self._lock:
             self._is_over = True
-            self._work = _nothing  # release the callable, which may hold a megabyte of data
+            self._work = lambda: None  # release the callable, which may hold a megabyte of data
             follower = self._follower
             self._follower = None
         _start_follower(error, follower)
-
-
-def _nothing() -> None:
-    pass
 
 
 def _start_follower(error: BaseException | None, follower: _Piece | None) -> None:

@@ -93,7 +93,7 @@ def probe(address: str, tls: Tls | Pem | None, timeout_seconds: float, now: floa
             if tls is None:
                 result = ProbeResult(*_without_tls(connection, route))
             else:
-                result = _over_tls(connection, route, _Tls(tls, clock))
+                result = _over_tls(connection, route, tls, clock)
     except ProxyFailed as error:
         return ProbeResult(ContactStep.PROXY, error.cause, cure=error.cure)
     except OSError as error:
@@ -114,19 +114,10 @@ class _Route:
         return socket.create_connection((self.host, self.port), self.timeout_seconds)
 
 
-@dataclass(frozen=True)
-class _Tls:
-    files: Tls | Pem
-    now: float
-
-    @property
-    def pem(self) -> Pem:
-        return self.files.read() if isinstance(self.files, Tls) else self.files
-
-
-def _over_tls(connection: socket.socket, route: _Route, how: _Tls) -> ProbeResult:
+def _over_tls(connection: socket.socket, route: _Route, files: Tls | Pem, now: float) -> ProbeResult:
     try:
-        context = _context(how.files)
+        pem = files.read() if isinstance(files, Tls) else files
+        context = _context(files, pem)
     except (ConfigError, OSError, UnicodeDecodeError) as error:  # ssl.SSLError is an OSError
         return ProbeResult(ContactStep.TLS, f"the certificate files cannot be used: {error}")
     try:
@@ -136,13 +127,13 @@ def _over_tls(connection: socket.socket, route: _Route, how: _Tls) -> ProbeResul
             failed, cause = _hello(secured, "TLS")
             if failed is ContactStep.HTTP2 and cause.endswith(_CLOSED):
                 failed = ContactStep.TLS
-                cause = _why_rejected(how.pem, how.now)
+                cause = _why_rejected(pem, now)
             return ProbeResult(failed, cause, server=server)
     except ssl.SSLCertVerificationError as error:
         server = _fetch_certificate(route)
-        if error.verify_code in _OTHER_AUTHORITY and server and _is_foreign(server, how.pem):
+        if error.verify_code in _OTHER_AUTHORITY and server and _is_foreign(server, pem):
             return _intercepted(server, route)
-        return ProbeResult(ContactStep.TLS, _why_not_trusted(error, server, route, how.now), server=server)
+        return ProbeResult(ContactStep.TLS, _why_not_trusted(error, server, route, now), server=server)
     except ssl.SSLError as error:
         cause = _why_no_tls(error)
     except TimeoutError:
@@ -207,8 +198,7 @@ def _hello(connection: socket.socket, how: str) -> tuple[ContactStep, str]:
     return ContactStep.HTTP2, f"connected ({how}), but the peer is not a gRPC server"
 
 
-def _context(files: Tls | Pem) -> ssl.SSLContext:
-    pem = files.read() if isinstance(files, Tls) else files
+def _context(files: Tls | Pem, pem: Pem) -> ssl.SSLContext:
     context = ssl.create_default_context(cadata=pem.authority.decode("ascii") if pem.authority else None)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the probe must not reject a certificate that gRPC accepts
     context.set_alpn_protocols(["h2"])

@@ -78,23 +78,6 @@ class ExpectedBlob:
     whose: str  # for messages: "client ada", "slice for ada"
 
 
-class RunningDigest:
-    """The SHA-256 of the bytes written so far, which avoids rereading the file at the end."""
-
-    def __init__(self) -> None:
-        self._sha256 = Hasher()
-        self.size_bytes = 0
-
-    def update(self, data: bytes | memoryview) -> None:
-        """Add the next bytes to the digest."""
-        self._sha256.update(data)
-        self.size_bytes += len(data)
-
-    def hexdigest(self) -> str:
-        """Return the hex digest of all bytes so far."""
-        return self._sha256.hexdigest()
-
-
 class PartFile:
     """An incomplete transfer on disk.
 
@@ -107,12 +90,12 @@ class PartFile:
     """
 
     def __init__(
-        self, path: Path, expected: ExpectedBlob, digest: RunningDigest | None = None, *, is_durable: bool = True
+        self, path: Path, expected: ExpectedBlob, digest: Hasher | None = None, *, is_durable: bool = True
     ) -> None:
         self._path = path
         self._expected = expected
         self._is_durable = is_durable
-        self._digest = digest or RunningDigest()
+        self._digest = digest or Hasher()
         path.parent.mkdir(parents=True, exist_ok=True)
         # Unbuffered, so that a later flush cannot write bytes that a full disk has rejected.
         self._file = open(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b", buffering=0)  # noqa: SIM115
@@ -121,9 +104,9 @@ class PartFile:
         self._synced = 0
         self._begun = 0  # the offset up to which write-back has been started
         if self._digest.size_bytes != self._written:
-            self._digest = RunningDigest()
+            self._digest = Hasher()
         if self._written > expected.size_bytes:
-            self._restart()
+            self._truncate(0)
         elif self._written:
             self._sync_existing()
 
@@ -133,7 +116,7 @@ class PartFile:
         return self._synced
 
     @property
-    def digest(self) -> RunningDigest:
+    def digest(self) -> Hasher:
         """The running digest of what this process has written, to pass to the next attempt."""
         return self._digest
 
@@ -187,7 +170,7 @@ class PartFile:
         found = self._digest_found()
         if found != self._expected.digest or not self.is_complete:
             size = self._written
-            self._restart()
+            self._truncate(0)
             raise CorruptTransfer(
                 f"{self._expected.whose}: {size} bytes with the digest {found[:12]}, "
                 f"expected {self._expected.size_bytes} with {self._expected.digest[:12]}; send them again"
@@ -244,7 +227,4 @@ class PartFile:
         self._begun = self._synced
         if not size_bytes or self._digest.size_bytes > size_bytes:
             # The digest covers discarded bytes. Unless the file is now empty, it is reread in full at the end.
-            self._digest = RunningDigest()
-
-    def _restart(self) -> None:
-        self._truncate(0)
+            self._digest = Hasher()

@@ -71,7 +71,6 @@ class ChangeRule:
     times: float  # the clipping threshold, as a multiple of the usual change
     learning_rate: float
     pace: float = _FIRST_PACE
-    core_scale: float = 1.0  # a factor on the unit of the cores that are trained with slices
     by_factors: bool = False  # only the factors define the usual change, because the head is frozen or Muon is used
     muon: MuonReach | None = None
     ignores_head: bool = False  # it is frozen, so it differs only by the wire's rounding, and is put back anyway
@@ -81,7 +80,7 @@ class ChangeRule:
         """Return the unit of a non-LoRA tensor's change. `cores` names the core matrices trained with slices."""
         if tensor not in cores:
             return inf if self.ignores_head else 1.0
-        return Recipe.core_step * self.core_scale * (layer_factor(tensor) if self.muon else 1.0)
+        return Recipe.core_step * (layer_factor(tensor) if self.muon else 1.0)
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer, label_impurity
 from raflora.common.recipe.rules import head_confidence, head_margin, rate_under_skew
 from raflora.common.recipe.versions import FIRST, Recipe
-from raflora.coordinator.aggregation.round import blas
+from raflora.common.system.threads import single_threaded_blas
 
 _MIN_VARIANCE = 1e-6  # relative to the mean square; less is within the rounding error of the statistics
 _SAMPLES = 4096  # simulated records on which the temperature is fitted
@@ -62,7 +62,7 @@ def with_closed_form_head(
     if np.count_nonzero(counts) < 2 or counts.sum() <= np.count_nonzero(counts):
         return None
     margin = head_margin(recipe, layer.num_classes, skew, of_tokens=of_tokens)
-    with blas().limit(limits=1):
+    with single_threaded_blas():
         found = _discriminant(
             statistics, recipe, max_margin=margin, confidence=head_confidence(recipe, layer.num_classes, skew)
         )

@@ -7,10 +7,10 @@ module's factors are loaded. This module never writes or waits.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache, cached_property, lru_cache
+from functools import cached_property, lru_cache
 from pathlib import Path
 
-from threadpoolctl import ThreadpoolController, threadpool_limits
+from threadpoolctl import threadpool_limits
 
 from raflora.common.changes.row_file import RowFile
 from raflora.common.changes.upload import ChangeLayout
@@ -161,13 +161,6 @@ def initialize_pool() -> None:
     """Initialize a pool process for `run`. It uses one BLAS thread, because results can depend on the thread count."""
     threadpool_limits(limits=1)
     keep_memory_flat()  # megabyte-sized matrices are allocated and freed as often as the coordinator's messages
-
-
-@cache
-def blas() -> ThreadpoolController:
-    """Return the BLAS thread controller. Aggregation uses one thread, because results can depend on the count."""
-    # Cached because the library scan takes milliseconds. numpy's BLAS is already loaded, and no other one is used here.
-    return ThreadpoolController()
 
 
 def _inputs_of(sites: Sequence[SiteUpdate], has_cores: bool, senders: frozenset[str]) -> SiteUpdates:

@@ -47,11 +47,8 @@ class Leadership:
 
     def warnings(self) -> tuple[str, ...]:
         """Return a warning if there was a standby coordinator and none is left."""
-        return (
-            ("no standby coordinator is waiting to take over any more: start it again if you need failover",)
-            if self._has_lost_standby
-            else ()
-        )
+        warning = "no standby coordinator is waiting to take over any more: start it again if you need failover"
+        return (warning,) if self._has_lost_standby else ()
 
     async def watch(self) -> NoReturn:
         """Raise NotLeader as soon as this coordinator loses the leadership or should step down."""

@@ -47,6 +47,8 @@ def compute_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -
 
     Raises NoHead, CorruptStore if a blob changed on disk, or InvalidRequest if a secure sum is invalid.
     """
+    if not command.inputs:
+        return _restored_head(command, manifest, blobs)
     layout = manifest.statistics_layout
     masked = command.masked
     if masked and command.query:
@@ -125,6 +127,16 @@ def solve_head(
     except (np.linalg.LinAlgError, NotFinite, AdapterDiverged) as error:
         raise NoHead("the computed head has values that are too large or not finite") from error
     return adapter
+
+
+def _restored_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -> PublishHead:
+    """Compute the head again in an exchange that adds no statistics."""
+    layer = manifest.statistics_layout.layer
+    content = blobs.verify(command.statistics_digest).read_bytes()
+    total = decode_statistics(content, StatisticsLayout(layer, is_sum=True), "the sum of the head statistics")
+    previous = read_global_adapter(blobs, manifest, command.previous_digest)
+    adapter = solve_head(command, previous, (total, 0.0), manifest)
+    return publication(command, total, 0.0, (blobs.put_pieces(encoded_pieces(adapter)), command.statistics_digest))
 
 
 def _private_head(command: SumStatistics, closed: OpenRound, manifest: Manifest, blobs: FileBlobs) -> PublishHead:

@@ -28,9 +28,9 @@ from raflora.common.recipe.rules import (
 from raflora.common.secure_aggregation.quantization import Numbers
 from raflora.common.secure_aggregation.roster import Member
 from raflora.common.secure_aggregation.wide_sum import STEP
+from raflora.common.system.threads import single_threaded_blas
 from raflora.common.tasks import Target, task_spec
 from raflora.coordinator.aggregation import private_head
-from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.aggregation.secure_aggregation import MaskedSum
 from raflora.coordinator.federation.rounds import Kind, OpenRound
 from raflora.coordinator.federation.state import Client, State
@@ -126,7 +126,7 @@ def after_head_sum(manifest: Manifest, adapter: Adapter, request: SumRequest, to
     found = private_head.read_sum(total.values, total.variance, request.query, layer)
     used = Whitening.from_bytes(request.whitening, layer.num_features)
     target = task_spec(manifest.model.task).target
-    with blas().limit(limits=1):
+    with single_threaded_blas():
         if request.query is Query.CLASSES:
             return private_head.with_private_head(
                 adapter, layer, found, used, target=target, recipe=recipe
@@ -167,7 +167,7 @@ def step_of(manifest: Manifest, opened: OpenRound, total: Unmasked) -> MaskedSum
 def _orthogonalized(values: Numbers, rank: int, variance: float) -> Numbers:
     """Set each core's singular values to 1, as Muon does, but to less where they hardly exceed those of the noise."""
     of_noise = sqrt(rank * (variance + STEP**2))  # the root mean square; a sum without noise is still rounded
-    with blas().limit(limits=1):
+    with single_threaded_blas():
         left, strengths, right = np.linalg.svd(values.reshape(-1, rank, rank))
         cores: Numbers = (left * (strengths / np.hypot(strengths, of_noise))[:, None, :]) @ right
     return cores.ravel()

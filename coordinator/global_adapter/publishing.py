@@ -11,21 +11,19 @@ import structlog
 
 from raflora.common.errors import NotFinite, RafloraError, StaleRound, StorageFailed, TooBusy
 from raflora.common.lora.adapter import Adapter
-from raflora.common.lora.codec import encoded_pieces
 from raflora.common.lora.head_statistics import output_layer_of
-from raflora.common.lora.statistics_file import StatisticsLayout, decode_statistics
 from raflora.common.reports.calibration import fitted_temperature
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.reports.protection import PrivacyRecord, ProtectionSummary
 from raflora.common.reports.quantities import CALIBRATION
 from raflora.common.system.durable import shortage_of
 from raflora.common.system.failpoints import reach
-from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish, PublishHead, PublishSums
+from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish, PublishSums
 from raflora.coordinator.federation.rounds import SecureSum
 from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.state import Membership, State
 from raflora.coordinator.federation.step import Aggregate, SumReports, SumStatistics, pending
-from raflora.coordinator.global_adapter.head_exchange import compute_head, publication, solve_head
+from raflora.coordinator.global_adapter.head_exchange import compute_head
 from raflora.coordinator.global_adapter.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
 from raflora.coordinator.global_adapter.slices import published_form, read_global_adapter
 from raflora.coordinator.initialization import CoordinatorContext
@@ -33,7 +31,6 @@ from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
 from raflora.coordinator.moments_and_sketches.data_bases import compute_bases
 from raflora.coordinator.secure_aggregation.report_sum import sum_reports
-from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.watching.participation import record_with_passes
 
 _MAX_WAIT_SECONDS = 60.0  # an upper bound; any state change ends the wait
@@ -154,8 +151,8 @@ class Publisher:
         version = -1
         swept = 1
         changes = len(engine.state.changes)
-        while not engine.is_stopping:
-            version = await engine.wait_for_change(version, _MAX_WAIT_SECONDS)
+        while not engine.changes.is_over:
+            version = await engine.changes.wait(version, _MAX_WAIT_SECONDS)
             attempt = engine.state.attempt
             has_changed = len(engine.state.changes) > changes
             changes = len(engine.state.changes)
@@ -184,8 +181,8 @@ class Publisher:
         engine = self._context.engine
         version = -1
         exported = ("", 0)
-        while not engine.is_stopping:
-            version = await engine.wait_for_change(version, _MAX_WAIT_SECONDS)
+        while not engine.changes.is_over:
+            version = await engine.changes.wait(version, _MAX_WAIT_SECONDS)
             best = engine.state.best
             if best is None or (best.adapter_digest, self._records) == exported or self._context.manifest is None:
                 continue
@@ -211,16 +208,11 @@ class Publisher:
         engine = self._context.engine
         if command not in pending(engine.state):  # aborted while waiting for storage
             return
-        compute = compute_head if command.inputs else restore_head
-        if context.known_manifest.adapter.has_data_bases:
-            compute = compute_bases
+        compute = compute_bases if context.known_manifest.adapter.has_data_bases else compute_head
         try:
             head = await context.on_disk(compute, command, context.known_manifest, context.blobs)
-        except (StorageFailed, TooBusy):
-            raise
         except (RafloraError, OSError, MemoryError) as error:
-            if isinstance(error, OSError) and (shortage := shortage_of(error)):
-                raise TooBusy(f"the coordinator is out of resources: {shortage}") from error
+            _raise_if_of_storage(error)
             if command in pending(engine.state):
                 with suppress(StaleRound):  # an operator has just aborted it
                     await engine.submit(AbortRound(command.number, str(error) or type(error).__name__))
@@ -231,11 +223,8 @@ class Publisher:
         """Close the evaluation with its secure sum, or with the reason why that is unusable."""
         try:
             request = await self._context.on_disk(sum_reports, command, self._context)
-        except (StorageFailed, TooBusy):
-            raise
         except (RafloraError, OSError, MemoryError) as error:
-            if shortage := shortage_of(error):
-                raise TooBusy(f"the coordinator is out of resources: {shortage}") from error
+            _raise_if_of_storage(error)
             request = PublishSums(command.number, command.attempt, SecureSum(f"the secure sum is unusable: {error}"))
         await self._context.engine.submit(request)
 
@@ -255,11 +244,8 @@ class Publisher:
                 self.close()
                 self._pool = make_pool(context.config.aggregation.processes)
                 return await context.on_disk(merging, self._pool)
-        except (StorageFailed, TooBusy):
-            raise
         except (RafloraError, OSError, MemoryError, BrokenExecutor) as error:
-            if shortage := shortage_of(error):
-                raise TooBusy(f"the coordinator is out of resources: {shortage}") from error
+            _raise_if_of_storage(error)
             log.error("aggregation failed", round=command.number, error=str(error))
             opened = context.engine.state.open
             if opened is not None and (opened.number, opened.attempt) == (command.number, command.attempt):
@@ -344,12 +330,9 @@ class Publisher:
             log.error("export failed", round=number, error=str(error), exc_info=error)
 
 
-def restore_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -> PublishHead:
-    """Do what `compute_head` does, for an exchange that adds no statistics. Blocking and deterministic."""
-    layer = manifest.closed_form_layer
-    assert layer is not None, "an exchange closed in a federation without a closed-form head"  # noqa: S101
-    content = blobs.verify(command.statistics_digest).read_bytes()
-    total = decode_statistics(content, StatisticsLayout(layer, is_sum=True), "the sum of the head statistics")
-    previous = read_global_adapter(blobs, manifest, command.previous_digest)
-    adapter = solve_head(command, previous, (total, 0.0), manifest)
-    return publication(command, total, 0.0, (blobs.put_pieces(encoded_pieces(adapter)), command.statistics_digest))
+def _raise_if_of_storage(error: Exception) -> None:
+    """Raise StorageFailed or TooBusy if the storage is the cause, for which no round is aborted."""
+    if isinstance(error, StorageFailed | TooBusy):
+        raise error
+    if shortage := shortage_of(error):
+        raise TooBusy(f"the coordinator is out of resources: {shortage}") from error

@@ -8,7 +8,6 @@ import structlog
 from raflora.common.auth.certificates import Certificate, check_pair, new_key, private_key, read_certificate
 from raflora.common.auth.identity import Role, Subject
 from raflora.common.errors import ConfigError, NotAuthenticated
-from raflora.common.system.file_stamp import FileStamp, file_stamp_of
 from raflora.common.transport.channel import Pem, Tls
 from raflora.coordinator.identity.authority import Authority
 
@@ -54,14 +53,13 @@ class WatchedCertificates:
         """Read the files. Raises ConfigError if they cannot be used."""
         self._tls = tls
         self._lock = threading.Lock()
-        self._mark = self._marks()
+        self._mark = tls.stamps
         self._pem = _checked(tls)
 
     def __call__(self) -> Pem:
         """Return the current certificate, reloading the files first if they have changed."""
         with self._lock:
-            mark = self._marks()
-            if mark != self._mark:
+            if (mark := self._tls.stamps) != self._mark:
                 self._mark = mark
                 try:
                     self._pem = _checked(self._tls)
@@ -69,11 +67,6 @@ class WatchedCertificates:
                 except ConfigError as error:
                     log.error("new certificate files are not used", why=str(error))
             return self._pem
-
-    def _marks(self) -> tuple[FileStamp, ...]:
-        return tuple(
-            file_stamp_of(path) for path in (self._tls.ca_file, self._tls.certificate_file, self._tls.key_file)
-        )
 
 
 def _checked(tls: Tls) -> Pem:

@@ -302,11 +302,8 @@ class Intake:
         reach("update.recorded")
         if outcome is Outcome.ACCEPTED:
             if kind_of_upload(request.number) is Kind.STATISTICS:
-                log.info(
-                    f"{self._engine.state.known_rules.exchange_kind.uploads} accepted",
-                    client=client_id,
-                    digest=digest[:12],
-                )
+                uploads = self._engine.state.known_rules.exchange_kind.uploads
+                log.info(f"{uploads} accepted", client=client_id, digest=digest[:12])
             else:
                 log.info("update accepted", client=client_id, round=request.number, digest=digest[:12])
             self.ledger.forget(client_id)

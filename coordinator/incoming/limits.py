@@ -82,13 +82,11 @@ class UploadLedger:
         organisation, bounds = self._bounds_of(client_id)
         allowed = bounds.max_examples
         if allowed is not None and num_examples > allowed:
-            _refuse(
-                TooManyExamples(
-                    f"client {client_id!r} of {organisation!r}: num_examples {num_examples}, but the operator allows "
-                    f"at most {allowed} (limits.max_examples)"
-                ),
-                client_id, organisation, num_examples, allowed,
-            )  # fmt: skip
+            error = TooManyExamples(
+                f"client {client_id!r} of {organisation!r}: num_examples {num_examples}, but the operator allows "
+                f"at most {allowed} (limits.max_examples)"
+            )
+            raise self._logged(error, client_id, num_examples, allowed)
 
     def check_norms(self, client_id: str, bounds: Sequence[int], norms: Sequence[float]) -> None:
         """Raise NormTooLarge for the first partition whose norm exceeds the limit. `bounds` are the upper bounds.
@@ -99,13 +97,11 @@ class UploadLedger:
         parts = [f"in the rank partition {low} to {high}" for low, high in zip((0, *bounds), bounds, strict=False)]
         for part, norm in zip((*parts, "of its core matrices"), norms, strict=False):
             if allowed is not None and not norm <= allowed:
-                _refuse(
-                    NormTooLarge(
-                        f"client {client_id!r}: the update's norm {part} is {norm:.6g}, "
-                        f"but the operator allows at most {allowed:g} (limits.max_partition_norm)"
-                    ),
-                    client_id, self._organisation_of(client_id), round(norm, 6), allowed,
-                )  # fmt: skip
+                error = NormTooLarge(
+                    f"client {client_id!r}: the update's norm {part} is {norm:.6g}, "
+                    f"but the operator allows at most {allowed:g} (limits.max_partition_norm)"
+                )
+                raise self._logged(error, client_id, round(norm, 6), allowed)
 
     def announce(self, client_id: str, digest: str, size_bytes: int, now: float) -> None:
         """Charge an upload to the client's organization. Repeating the client's latest announcement is free.
@@ -123,13 +119,11 @@ class UploadLedger:
                 announced.popleft()
             found = size_bytes + sum(size for _, size in announced)
             if found > allowed:
-                _refuse(
-                    QuotaExceeded(
-                        f"client {client_id!r} of {organisation!r}: {found} bytes of updates in 24 hours with this "
-                        f"one, but the operator allows {allowed} (limits.upload_bytes_per_day); try again later"
-                    ),
-                    client_id, organisation, found, allowed,
-                )  # fmt: skip
+                error = QuotaExceeded(
+                    f"client {client_id!r} of {organisation!r}: {found} bytes of updates in 24 hours with this "
+                    f"one, but the operator allows {allowed} (limits.upload_bytes_per_day); try again later"
+                )
+                raise self._logged(error, client_id, found, allowed)
             announced.append((now, size_bytes))
         self._current[client_id] = digest
 
@@ -158,29 +152,20 @@ class UploadLedger:
         # Count clients, not streams, so that a reconnecting worker reuses its slot before its old stream has closed.
         others = self._streams.get(organisation, Counter()).keys() - {client_id}
         if len(others) >= bounds.max_uploads:
-            _refuse(
-                QuotaExceeded(
-                    f"client {client_id!r} of {organisation!r}: {len(others)} other uploads are in progress there, and "
-                    f"the operator allows {bounds.max_uploads} (limits.max_uploads); try again in a moment"
-                ),
-                client_id, organisation, len(others) + 1, bounds.max_uploads,
-            )  # fmt: skip
+            error = QuotaExceeded(
+                f"client {client_id!r} of {organisation!r}: {len(others)} other uploads are in progress there, and "
+                f"the operator allows {bounds.max_uploads} (limits.max_uploads); try again in a moment"
+            )
+            raise self._logged(error, client_id, len(others) + 1, bounds.max_uploads)
+
+    def _logged(self, error: RafloraError, client_id: str, found: float, allowed: float) -> RafloraError:
+        whose = {"client": client_id, "organisation": self._organisation_of(client_id)}
+        log.warning("refused by a limit", reason=error.reason, **whose, found=found, allowed=allowed)
+        return error
 
     def _bounds_of(self, client_id: str) -> tuple[str, OrganisationBounds]:
         organisation = self._organisation_of(client_id)
         return organisation, bounds_of(self._limits, organisation)
-
-
-def _refuse(error: RafloraError, client_id: str, organisation: str, found: float, allowed: float) -> None:
-    log.warning(
-        "refused by a limit",
-        reason=error.reason,
-        client=client_id,
-        organisation=organisation,
-        found=found,
-        allowed=allowed,
-    )
-    raise error
 
 
 def _accepted_since(state: State, since: float) -> list[tuple[float, str, int]]:

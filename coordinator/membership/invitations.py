@@ -39,7 +39,7 @@ class Invitations:
 
     async def watch(self) -> None:
         """Follow the names until the first task is assigned."""
-        while not self._engine.state.has_begun and not self._engine.is_stopping:
+        while not self._engine.state.has_begun and not self._engine.changes.is_over:
             try:
                 await self.note()
             except (TooBusy, Unavailable) as error:

@@ -11,8 +11,8 @@ import numpy as np
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape
 from raflora.common.lora.codec import StoredAdapter, encoded_pieces, module_in, name_of_lora_A, name_of_lora_B
 from raflora.common.moments_and_sketches.basis_sketch import bounded, initial_factors
+from raflora.common.system.threads import single_threaded_blas
 from raflora.coordinator.aggregation.methods.raflora import raflora_weights
-from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.aggregation.secure_aggregation import MaskedSum, mean_change
 from raflora.coordinator.federation.requests import PublishHead
 from raflora.coordinator.federation.step import SumStatistics
@@ -71,6 +71,6 @@ def unmasked_sketch(total: MaskedSum) -> MeanSketch:
 
 def with_bases(untrained: Adapter, mean: MeanSketch) -> Adapter:
     """Return the initial adapter with the directions of the mean sketch."""
-    with blas().limit(limits=1):
+    with single_threaded_blas():
         modules = {module.name: initial_factors(module, mean(module)) for module in untrained.spec.modules}
     return Adapter(modules, untrained.tensors)

@@ -40,11 +40,11 @@ from raflora.coordinator.stores.blobs import BlobStore
 
 @dataclass(frozen=True)
 class RelayedMessage:
-    """The data about one member that is relayed to a client."""
+    """The data about one member that is relayed to a client (raflora.v1.MaskedMember)."""
 
     client_id: str
-    rank: int
-    offer: bytes  # the member's public keys, exactly as sent
+    lora_rank: int
+    keys: bytes  # the member's public keys, exactly as sent
     sealed: bytes = b""  # the member's secret shares, encrypted for the recipient; empty if not available
     has_arrived: bool = False  # whether the member's masked update arrived; set once the list of updates is fixed
     confirmation: bytes = b""  # the member's signature of that list; empty if not available
@@ -151,11 +151,8 @@ class MaskedRounds:
         opened = state.open
         digest = digest_of(content)
         with self._context.pinned(digest):
-            if opened is None or (opened.kind, opened.number, opened.attempt) != (
-                Kind.EVALUATE,
-                request.number,
-                request.attempt,
-            ):
+            asked = Kind.EVALUATE, request.number, request.attempt
+            if opened is None or (opened.kind, opened.number, opened.attempt) != asked:
                 return Outcome.STALE
             if opened.step is MaskedStep.WORK and state.takeable_by(client.client_id):
                 step = AnswerStep(

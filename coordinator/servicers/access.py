@@ -1,6 +1,9 @@
 """Access control for all services: authenticates each call, limits concurrent calls, and cancels revoked callers.
 
 This interceptor runs inside ErrorInterceptor, which converts its errors to gRPC statuses.
+
+Requests are read and parsed only after the caller is authenticated, with a size limit per method. By default, gRPC
+parses a request before any check runs, and 4 MB of empty entries expand to 90 MB in memory.
 """
 
 import asyncio
@@ -12,15 +15,26 @@ from typing import Any, TypeAlias, cast
 
 import grpc
 import grpc.aio
+from google.protobuf.message import DecodeError
 
 from raflora.common.auth.certificates import Certificate
 from raflora.common.auth.identity import Role
-from raflora.common.errors import NotAuthenticated, RafloraError, TooBusy
-from raflora.coordinator.identity.caller import set_current_caller
+from raflora.common.errors import InvalidRequest, NotAuthenticated, RafloraError, TooBusy
+from raflora.common.lora.adapter import MAX_TENSORS
+from raflora.common.reports.counts import MAX_COUNT_BYTES
+from raflora.common.transport.channel import MAX_MESSAGE_BYTES
+from raflora.coordinator.identity.caller import own_client_id, own_enrol_key, set_current_caller
 from raflora.coordinator.identity.gate import Gate
 from raflora.coordinator.servicers.interceptor import method_of
-from raflora.coordinator.servicers.requests import messages_in, only_message
+from raflora.v1 import federation_pb2 as pb
 
+MAX_REQUEST_BYTES = 64 << 10  # limit for every method that is not listed below
+_MAX_BYTES: Mapping[str, int] = {
+    "/raflora.v1.FederationService/UploadAdapter": MAX_MESSAGE_BYTES,
+    "/raflora.v1.FederationService/AnswerStep": 2 << 20,  # secret shares for a thousand members take half of this
+    "/raflora.v1.FederationService/SubmitEvaluation": MAX_REQUEST_BYTES + MAX_COUNT_BYTES,
+    "/raflora.v1.FederationService/Join": MAX_TENSORS * 64,  # 64 bytes fit a PEFT module name and its sizes
+}
 # A worker needs a long poll, a heartbeat and a transfer, plus any calls left over from a broken connection.
 MAX_CALLS: Mapping[Role, int] = {
     Role.WORKER: 32,
@@ -32,6 +46,7 @@ MAX_CALLS_WITHOUT_TLS = 10_000  # shared by all callers, since they cannot be id
 _CHECK_SECONDS = 1.0  # interval between checks of the calls in progress
 _Handler: TypeAlias = Any  # grpc.RpcMethodHandler, which cannot be subscripted at runtime
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
+Parse: TypeAlias = Callable[[bytes], Any]
 _Read: TypeAlias = Callable[[_Context], Awaitable[Any]]  # reads the request that is passed to the method
 
 
@@ -159,6 +174,53 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):
             raise call.refusal from None
         finally:
             self._calls.discard(call)
+
+
+async def only_message(context: _Context, method: str, parse: Parse) -> Any:
+    """Read the request of a unary call. Raises InvalidRequest if there is none, and the errors of `message_in`."""
+    raw = await context.read()
+    if raw is grpc.aio.EOF:
+        raise InvalidRequest("the call ended without a request message")
+    return message_in(raw, method, parse)
+
+
+def message_in(raw: bytes, method: str, parse: Parse) -> Any:
+    """Parse a request and bind it to the current caller's identity.
+
+    Raises InvalidRequest if the request is too large or malformed, and NotAllowed if it names another client.
+    """
+    most = _MAX_BYTES.get(method, MAX_REQUEST_BYTES)
+    if len(raw) > most:
+        raise InvalidRequest(f"the request has {len(raw)} bytes; this method accepts at most {most}")
+    try:
+        return _bind_to_caller(parse(raw))
+    except DecodeError as error:
+        raise InvalidRequest(f"{len(raw)} bytes are not a valid request for this method: {error}") from None
+
+
+async def messages_in(context: _Context, method: str, parse: Parse) -> AsyncIterator[Any]:
+    """Yield the requests of a stream. Each is read on demand and released before waiting for the next.
+
+    gRPC's own iterator keeps the last message, which adds up when a thousand senders stall.
+    """
+
+    async def next_one() -> list[Any]:
+        raw = await context.read()
+        return [] if raw is grpc.aio.EOF else [message_in(raw, method, parse)]
+
+    while held := await next_one():
+        yield held.pop()
+
+
+def _bind_to_caller(request: Any) -> Any:
+    """Set the request's client ID from the certificate. This applies only to workers: operators name other clients."""
+    fields = getattr(getattr(request, "DESCRIPTOR", None), "fields_by_name", {})
+    is_probe = isinstance(request, pb.HandshakeRequest) and not request.client_id  # this caller will not join
+    if "client_id" in fields and not is_probe:
+        request.client_id = own_client_id(request.client_id)
+    if "enrol_key" in fields:
+        request.enrol_key = own_enrol_key(request.enrol_key)
+    return request
 
 
 def _peer_certificate(context: _Context) -> bytes:

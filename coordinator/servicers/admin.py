@@ -12,7 +12,7 @@ from google.protobuf.text_format import MessageToString
 from raflora.common.errors import RafloraError
 from raflora.common.text.formatting import plain
 from raflora.coordinator.actions import ActionLog
-from raflora.coordinator.adjustments import budget_warning, change_request, retraining_without, roll_back
+from raflora.coordinator.adjustments import change_request, retraining_without, roll_back
 from raflora.coordinator.federation.events import RolledBack, TrainingChanged
 from raflora.coordinator.federation.leaving import describe_dropped_head
 from raflora.coordinator.federation.provenance import privacy_record
@@ -28,10 +28,10 @@ from raflora.coordinator.federation.requests import (
 )
 from raflora.coordinator.federation.step import Transition
 from raflora.coordinator.federation.transitions.changes import retrain
-from raflora.coordinator.moments_and_sketches.moment_warnings import overlap_warning
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService
 from raflora.coordinator.servicers.training_view import change_message, training_settings
 from raflora.coordinator.watching.participation import coverage_warning, record_with_passes
+from raflora.coordinator.watching.warnings import change_warning
 from raflora.v1 import admin_pb2 as pb
 from raflora.v1 import admin_pb2_grpc, status_pb2
 
@@ -107,8 +107,8 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
         manifest = service.context.known_manifest
         command = change_request(service.config, service.engine.state, dict(request.settings))
         transition = await service.engine.submit(command)
-        warnings = (budget_warning(transition, command), overlap_warning(manifest, transition.state))
-        return pb.SetTrainingResponse(**self._after_change(transition), warning=". ".join(filter(None, warnings)))
+        warning = change_warning(manifest, transition, command)
+        return pb.SetTrainingResponse(**self._after_change(transition), warning=warning)
 
     @_recorded
     async def RollBack(self, request: pb.RollBackRequest, context: _Context) -> pb.RollBackResponse:

@@ -26,7 +26,7 @@ from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.pooling import max_count_bytes
-from raflora.coordinator.federation.requests import Outcome, ReportGain, ReportRetention, SubmitEvaluation, SubmitUpdate
+from raflora.coordinator.federation.requests import ReportGain, ReportRetention, SubmitEvaluation, SubmitUpdate
 from raflora.coordinator.federation.rounds import Kind, PartialSteps, Update
 from raflora.coordinator.federation.state import Phase, Profile
 from raflora.coordinator.global_adapter.slices import BlobReference
@@ -62,18 +62,6 @@ _LONGEST_HEARTBEAT_SECONDS = 10.0  # heartbeats carry the progress that people w
 _MAX_DEVICE_CHARS = 200
 _MAX_DISCARDED = 1000  # rounds listed in a task
 _OFFSET = re.compile(r"[0-9]{1,18}")
-_OUTCOMES = {
-    Outcome.ACCEPTED: pb.SUBMIT_OUTCOME_ACCEPTED,
-    Outcome.DUPLICATE: pb.SUBMIT_OUTCOME_DUPLICATE,
-    Outcome.STALE: pb.SUBMIT_OUTCOME_STALE,
-    Outcome.SUPERSEDED: pb.SUBMIT_OUTCOME_SUPERSEDED,
-    Outcome.ROUND_CLOSED: pb.SUBMIT_OUTCOME_ROUND_CLOSED,
-}
-_KINDS = {
-    Kind.TRAIN: pb.TASK_KIND_TRAIN,
-    Kind.EVALUATE: pb.TASK_KIND_EVALUATE,
-    Kind.STATISTICS: pb.TASK_KIND_STATISTICS,
-}
 
 
 class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
@@ -288,13 +276,13 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         )
         outcome = await self._service.intake.submit_update(submission, request.enrol_key)
         reach("update.answering")
-        return pb.SubmitUpdateResponse(outcome=_OUTCOMES[outcome])
+        return pb.SubmitUpdateResponse(outcome=f"SUBMIT_OUTCOME_{outcome.name}")
 
     async def AnswerStep(self, request: pb.AnswerStepRequest, context: _Context) -> pb.AnswerStepResponse:
         """Accept a client's answer to a step of secure aggregation."""
         outcome = await self._service.masked.answer(answer_of(request), request.enrol_key, request.content)
         reach("step.answering")
-        return pb.AnswerStepResponse(outcome=_OUTCOMES[outcome])
+        return pb.AnswerStepResponse(outcome=f"SUBMIT_OUTCOME_{outcome.name}")
 
     async def SubmitEvaluation(
         self, request: pb.SubmitEvaluationRequest, context: _Context
@@ -320,7 +308,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         else:
             outcome = await submit(submission)
         reach("evaluation.answering")
-        return pb.SubmitEvaluationResponse(outcome=_OUTCOMES[outcome])
+        return pb.SubmitEvaluationResponse(outcome=f"SUBMIT_OUTCOME_{outcome.name}")
 
     async def FailTask(self, request: pb.FailTaskRequest, context: _Context) -> pb.FailTaskResponse:
         """Record that a task failed, and tell the client whether it will be retried."""
@@ -436,7 +424,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         state = self._service.engine.state
         discarded = [record.number for record in state.history if record.is_discarded] if state.changes else []
         return pb.Task(
-            kind=_KINDS[task.kind],
+            kind=f"TASK_KIND_{task.kind.name}",
             round=task.number,
             attempt=task.attempt,
             lease_token=task.lease_token,

@@ -25,19 +25,8 @@ from raflora.coordinator.servicers.handshake import wanted_sums
 from raflora.v1 import federation_pb2 as pb
 
 MAX_WORD_CHARS = 50  # for short strings such as an activity or a version
-_STEPS = {
-    MaskedStep.WORK: pb.MASKED_STEP_WORK,
-    MaskedStep.SHARE: pb.MASKED_STEP_SHARE,
-    MaskedStep.MASK: pb.MASKED_STEP_MASK,
-    MaskedStep.CONFIRM: pb.MASKED_STEP_CONFIRM,
-    MaskedStep.OPEN: pb.MASKED_STEP_OPEN,
-}
-_ANSWERED = {
-    pb.MASKED_STEP_WORK: MaskedStep.WORK,
-    pb.MASKED_STEP_SHARE: MaskedStep.SHARE,
-    pb.MASKED_STEP_CONFIRM: MaskedStep.CONFIRM,
-    pb.MASKED_STEP_OPEN: MaskedStep.OPEN,
-}
+_STEPS = {step: pb.MaskedStep.Value(f"MASKED_STEP_{step.name}") for step in MaskedStep}
+_ANSWERED = {number: step for step, number in _STEPS.items() if step is not MaskedStep.MASK}
 _ANSWERED_IN_EVALUATION = {number: step for step, number in _STEPS.items() if step is not MaskedStep.WORK}
 
 
@@ -60,21 +49,11 @@ def evaluation_of(request: pb.SubmitEvaluationRequest, config: CoordinatorConfig
 def message_of(task: MaskedTask) -> pb.MaskedTask:
     """Encode a client's task for a step of secure aggregation."""
     return pb.MaskedTask(
-        step=_STEPS[task.step],
+        step=f"MASKED_STEP_{task.step.name}",
         min_organisations=task.min_organisations,
         offers_confirmation=task.offers_confirmation,
         offers_wide_cores=task.offers_wide_cores,
-        members=[
-            pb.MaskedMember(
-                client_id=member.client_id,
-                lora_rank=member.rank,
-                keys=member.offer,
-                sealed=member.sealed,
-                has_arrived=member.has_arrived,
-                confirmation=member.confirmation,
-            )
-            for member in task.relayed_messages
-        ],
+        members=map(vars, task.relayed_messages),
     )
 
 

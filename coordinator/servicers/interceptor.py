@@ -135,7 +135,8 @@ async def _abort(context: _Context, error: RafloraError, method: str) -> None:
     refusals[error.reason] += 1
     if isinstance(error, WrongOffset):
         metadata.append((COMMITTED_BYTES_KEY, str(error.committed_bytes)))
-    _log_rejection(error, method, presented_subject() or _host_of(context.peer()))
+    host = context.peer().rpartition(":")[0]  # drop the port, which a caller can change at will
+    _log_rejection(error, method, presented_subject() or host)
     # Truncate and sanitize the message: gRPC drops a call whose trailers are too long, and the reason with it.
     await context.abort(grpc.StatusCode[error.code], plain(str(error), MAX_MESSAGE_CHARS), tuple(metadata))
 
@@ -154,10 +155,6 @@ def _log_rejection(error: RafloraError, method: str, who: str) -> None:
         log.warning("shut out", method=method, reason=error.reason, message=message, unsaid=suppressed)
     else:
         log.info("refused", method=method, reason=error.reason, message=message, unsaid=suppressed)
-
-
-def _host_of(peer: str) -> str:
-    return peer.rpartition(":")[0]  # drop the port, which a caller can change at will
 
 
 async def _abort_unknown(context: _Context, error: BaseException, method: str) -> None:

@@ -20,7 +20,7 @@ from raflora.coordinator.membership.preprocessing_check import trained_preproces
 from raflora.coordinator.round_zero import without_late_statistics
 from raflora.coordinator.service import CoordinatorService, PublishedSlice
 from raflora.coordinator.servicers.reports_view import data_report
-from raflora.coordinator.servicers.status_view import SharedStatus, client_summary, initial_round, rounds_of
+from raflora.coordinator.servicers.status_view import SharedStatus, client_summary, initial_round, round_summary
 from raflora.coordinator.watching.participation import record_with_passes
 from raflora.v1 import federation_pb2, status_pb2_grpc
 from raflora.v1 import status_pb2 as pb
@@ -52,13 +52,13 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         """Stream status updates until the federation finishes or the coordinator stops."""
         engine = self._service.engine
         while True:
-            version = engine.version
-            is_last = engine.state.phase is Phase.FINISHED or engine.is_stopping
+            version = engine.changes.version
+            is_last = engine.state.phase is Phase.FINISHED or engine.changes.is_over
             yield pb.WatchStatusResponse(status=self._status.newest())
             if is_last:
                 return
             await asyncio.sleep(_WATCH_PAUSE_SECONDS)
-            await engine.wait_for_change(version, _WATCH_IDLE_SECONDS)
+            await engine.changes.wait(version, _WATCH_IDLE_SECONDS)
 
     async def ListRounds(self, request: pb.ListRoundsRequest, context: _Context) -> pb.ListRoundsResponse:
         """List the finished rounds, oldest first."""
@@ -66,9 +66,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         size = _page_size(request.page_size)
         records = [r for r in state.history if r.number > request.after_round]
         initial = None if request.after_round else initial_round(state)
-        if not records:
-            return pb.ListRoundsResponse(initial_round=initial)
-        rounds = rounds_of(state, self._service.context.known_manifest, records[:size])
+        rounds = [round_summary(state, self._service.context.known_manifest, record) for record in records[:size]]
         return pb.ListRoundsResponse(rounds=rounds, more=len(records) > size, initial_round=initial)
 
     async def ListClients(self, request: pb.ListClientsRequest, context: _Context) -> pb.ListClientsResponse:

@@ -1,6 +1,6 @@
 """Builds status messages from the federation's state, without making calls or changing anything."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import asdict
 from math import inf, nan
 
@@ -99,7 +99,7 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         client_versions=sorted({c.profile.software_version for c in here} - {""}),
         outdated_clients=[c.client_id for c in here if is_older(c.profile.software_version, than=software_version())],
         clients_known=sum(not client.is_shut_out for client in state.clients.values()),
-        forecast=forecast_of(service),
+        forecast=asdict(service.forecast()),
         warnings=list(warnings),
         advice={warning: advice for warning, advice in warnings.items() if advice},
         security=service.security.sentence,
@@ -149,11 +149,13 @@ def _add_rounds(status: pb.FederationStatus, service: CoordinatorService, manife
             pb.HeldRank(rank=held.rank, client_ids=names, sentence=held_rank_sentence(state, held))
         )
     if state.history:
-        status.last_round.CopyFrom(_round(state, manifest, state.history[-1]))
+        status.last_round.CopyFrom(round_summary(state, manifest, state.history[-1]))
     if (initial := initial_round(state)) is not None:
         status.initial_round.CopyFrom(initial)
     if state.adapter_round != state.round and (restored := state.record_of(state.adapter_round)) is not None:
-        status.restored_round.CopyFrom(_round(state, manifest, restored) if restored.number else _evaluated(restored))
+        status.restored_round.CopyFrom(
+            round_summary(state, manifest, restored) if restored.number else _evaluated(restored)
+        )
 
 
 def _warnings(service: CoordinatorService) -> dict[str, str]:
@@ -217,16 +219,6 @@ def _best(best: Best, state: State) -> pb.BestAdapter:
     )
 
 
-def forecast_of(service: CoordinatorService) -> pb.CollapseForecast:
-    """Return the rank collapse forecast: what rank-agnostic averaging would do with these clients."""
-    return pb.CollapseForecast(**asdict(service.forecast()))
-
-
-def rounds_of(state: State, manifest: Manifest, records: Sequence[RoundRecord]) -> list[pb.RoundSummary]:
-    """Summarize finished rounds as the journal records them."""
-    return [_round(state, manifest, record) for record in records]
-
-
 def initial_round(state: State) -> pb.RoundSummary | None:
     """Summarize the evaluation of the initial adapter, or return None if there is none."""
     return _evaluated(state.initial) if state.initial is not None and state.initial.evaluations else None
@@ -285,8 +277,9 @@ def _assignment(service: CoordinatorService, assignment: Assignment) -> pb.Assig
         train_loss=nan,
     )
     if assignment.lease_token > 0 and not assignment.is_done:
+        client = service.engine.state.clients[assignment.client_id]
         progress = service.counters.progress.get(assignment.client_id, Progress())
-        status.activity = _activity(service, assignment, progress)
+        status.activity = progress.activity if client.is_active else client.status
         status.is_advancing = progress.is_advancing and not status.late
         status.step = progress.step
         status.total_steps = progress.total_steps
@@ -294,11 +287,6 @@ def _assignment(service: CoordinatorService, assignment: Assignment) -> pb.Assig
         if progress.waiting_seconds:
             status.waiting_seconds = progress.waiting_seconds + silent  # add the wait since the last heartbeat
     return status
-
-
-def _activity(service: CoordinatorService, assignment: Assignment, progress: Progress) -> str:
-    client = service.engine.state.clients[assignment.client_id]
-    return progress.activity if client.is_active else client.status
 
 
 def _assignment_state(assignment: Assignment) -> pb.AssignmentState:
@@ -309,7 +297,8 @@ def _assignment_state(assignment: Assignment) -> pb.AssignmentState:
     return pb.ASSIGNMENT_STATE_WORKING if assignment.lease_token else pb.ASSIGNMENT_STATE_WAITING
 
 
-def _round(state: State, manifest: Manifest, record: RoundRecord) -> pb.RoundSummary:
+def round_summary(state: State, manifest: Manifest, record: RoundRecord) -> pb.RoundSummary:
+    """Summarize a finished round as the journal records it."""
     report, aggregation_seconds = report_from_json(record.report_json)
     uncovered = uncovered_rounds([r for r in state.history if r.number <= record.number])
     clipped = report.clipping.worst

@@ -6,9 +6,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from raflora.common.errors import TooBusy
+from raflora.common.system.digests import Hasher
 from raflora.common.system.durable import named_failures, sync_folder
 from raflora.common.system.failpoints import reach
-from raflora.common.transport.transfer import ExpectedBlob, PartFile, RunningDigest
+from raflora.common.transport.transfer import ExpectedBlob, PartFile
 from raflora.coordinator.stores.blobs import Fingerprint, fingerprint_of
 from raflora.coordinator.stores.disk import Disk
 
@@ -24,7 +25,7 @@ class UploadSlot:
         self.announcements = 0
         self._digest = ""  # digest of the upload being streamed
         # An upload spans several calls, so keep its digest, the running hash, and the file's last fingerprint.
-        self._hashed: tuple[str, RunningDigest, Fingerprint] = ("", RunningDigest(), ())
+        self._hashed: tuple[str, Hasher, Fingerprint] = ("", Hasher(), ())
         # The last verified file and its fingerprint at that time.
         self._completed: tuple[Path, Fingerprint] | None = None
         self._streams = streams

@@ -36,9 +36,9 @@ async def log_progress(service: CoordinatorService) -> None:
     signs: Set[str] = {sign.about for sign in _health_warnings(service, logged)}
     version = -1
     while True:
-        version_now = await engine.wait_for_change(version, _REMIND_SECONDS)
+        version_now = await engine.changes.wait(version, _REMIND_SECONDS)
         state = engine.state
-        if engine.is_stopping:
+        if engine.changes.is_over:
             return
         if version_now == version and state.phase is not Phase.FINISHED:
             log.info("still waiting", why=service.explanation())

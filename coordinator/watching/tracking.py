@@ -71,8 +71,8 @@ async def track(service: CoordinatorService, trackers: Trackers) -> None:
     engine = service.engine
     tracked = engine.state.history  # rounds from before this start are not sent
     version = -1
-    while not engine.is_stopping:
-        version = await engine.wait_for_change(version, _MAX_WAIT_SECONDS)
+    while not engine.changes.is_over:
+        version = await engine.changes.wait(version, _MAX_WAIT_SECONDS)
         state = engine.state
         for record in state.history[max(0, len(tracked) - 1) :]:
             before = tracked[record.number - 1] if record.number <= len(tracked) else None

@@ -13,18 +13,22 @@ from itertools import zip_longest
 from raflora.common.modes import Protection
 from raflora.common.reports.data_summary import WITHHELD
 from raflora.common.reports.report import beats_baseline, class_coverage, deciding_metric, wilson
+from raflora.coordinator.adjustments import STEP_SETTINGS
 from raflora.coordinator.aggregation.clipping import Clipped, describe_change
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.report import RankPartition, RoundReport
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.explain import has_paused_for_divergence
 from raflora.coordinator.federation.ranks import shared_rank
+from raflora.coordinator.federation.requests import ChangeTraining
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.rules import RankPolicy
 from raflora.coordinator.federation.scores import reason_not_counted, rules_in_force
 from raflora.coordinator.federation.state import Client, Phase, State
+from raflora.coordinator.federation.step import Transition
 from raflora.coordinator.global_adapter.merging import report_from_json, train_loss_of
-from raflora.coordinator.moments_and_sketches.moment_warnings import missing_moment_warnings
+from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.moments_and_sketches.moment_warnings import missing_moment_warnings, overlap_warning
 from raflora.coordinator.watching.participation_words import round_warnings
 from raflora.coordinator.watching.private_quality import chance_shortfall
 
@@ -142,6 +146,23 @@ def training_warnings(history: Sequence[RoundRecord], options: MethodOptions) ->
         *_no_cores(history[-1]),
         *(HealthWarning(*each) for each in missing_moment_warnings(history[-1], _report(history[-1]))),
         *_coarse_sum(history),
+    )
+
+
+def change_warning(manifest: Manifest, transition: Transition, request: ChangeTraining) -> str:
+    """Return what an accepted change of the settings means for the sites' privacy, or an empty string."""
+    return ". ".join(filter(None, (_budget_warning(transition, request), overlap_warning(manifest, transition.state))))
+
+
+def _budget_warning(transition: Transition, request: ChangeTraining) -> str:
+    """Return what an accepted change means for the sites with a privacy budget, or "" if it does not concern them."""
+    private = sum(client.profile.privacy is not None for client in transition.state.enrolled_to_train)
+    changes_steps = request.num_rounds or request.passes or request.settings.keys() & set(STEP_SETTINGS)
+    if not (private and transition.events and changes_steps):
+        return ""
+    return (
+        f"{private} of the sites divided a privacy budget among the rounds that were announced. With fewer rounds they "
+        "keep their noise. With more rounds or steps they add noise or stop"
     )
 
 

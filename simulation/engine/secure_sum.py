@@ -20,7 +20,7 @@ from raflora.common.recipe.update_weight import update_weight
 from raflora.common.secure_aggregation.quantization import Words, usual_change
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 from raflora.common.secure_aggregation.training_roster import steps_in, training_roster, with_narrow_words
-from raflora.coordinator.aggregation.round import blas
+from raflora.common.system.threads import single_threaded_blas
 from raflora.coordinator.aggregation.secure_aggregation import MaskedSum, dequantized
 from raflora.coordinator.federation.claims import PrivacyClaim
 from raflora.coordinator.federation.state import State
@@ -97,7 +97,7 @@ def sum_words(roster: Roster, kept: Mapping[str, KeptTraining], spec: AdapterSpe
     sums: dict[int, list[Words]] = {}  # by piece, because their words differ in width
     for client_id, own in kept.items():
         segments: dict[int, list[Words]] = {}
-        with blas().limit(limits=1):
+        with single_threaded_blas():
             for segment, _, words in QuantizedUpdate(own, roster, client_id).pieces():
                 segments.setdefault(segment, []).append(words)
         for segment, pieces in segments.items():

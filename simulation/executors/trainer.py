@@ -16,8 +16,8 @@ from typing import Any, TypeAlias
 from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.settings import disable_native_jit
+from raflora.common.system.threads import single_threaded_blas
 from raflora.common.version import software_version
-from raflora.coordinator.aggregation.round import blas
 from raflora.simulation.clients.local_work import BaseChange, LocalTask, SumTask
 from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.engine.run import ModelAndData
@@ -154,7 +154,7 @@ class Trainer:
             case CallWork():
                 return order.function(self._work)
             case MapFunction():
-                with blas().limit(limits=1):
+                with single_threaded_blas():
                     return [order.function(given) for given in order.each]
 
     def _load(self, order: Load) -> Loaded | MissingInputs:

@@ -37,7 +37,7 @@ from postgres import empty_database, postgres_server
 from sqlalchemy.engine import make_url
 
 from raflora.common.system.failpoints import parse_plan
-from raflora.coordinator.stores.journal_copy import copy_from_server
+from raflora.coordinator.stores.backup import copy_from_server
 from raflora.coordinator.stores.leader_lock import folder_of
 
 SETTING = Setting(rounds=12, ranks=(2, 4, 8, 16), evaluate_every=4)

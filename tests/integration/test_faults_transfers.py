@@ -4,7 +4,7 @@ import asyncio
 import random
 from collections.abc import AsyncIterator, Generator
 from contextlib import aclosing, asynccontextmanager
-from dataclasses import replace
+from dataclasses import astuple, replace
 from pathlib import Path
 
 import grpc.aio
@@ -227,7 +227,7 @@ async def test_a_slow_reader_is_ended_by_keepalive_or_by_age_and_memory_stays_fl
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_stuck: bool
 ) -> None:
     """Either one direction is stalled, including pings, or the caller answers pings but never reads its streams."""
-    quick = replace(Keepalive().scaled(1 / 60), connection_seconds=600.0)
+    quick = replace(Keepalive(*(seconds / 60 for seconds in astuple(Keepalive()))), connection_seconds=600.0)
     aging = replace(Keepalive(), connection_seconds=2.0, connection_grace_seconds=0.1)
     monkeypatch.setattr(raflora.coordinator.server, "Keepalive", lambda: quick if is_stuck else aging)
     streams = Streams(monkeypatch)
@@ -255,7 +255,7 @@ async def test_answers_that_never_come_are_a_lost_coordinator_and_not_an_endless
     """Only one direction fails: the worker's requests arrive, but the responses do not."""
 
     def quick(address: str, tls: Tls | Pem | None, keepalive: Keepalive) -> grpc.aio.Channel:
-        return client_channel(address, tls, keepalive.scaled(1 / 30))
+        return client_channel(address, tls, Keepalive(*(seconds / 30 for seconds in astuple(keepalive))))
 
     monkeypatch.setattr(raflora.worker.agent.transport.client, "client_channel", quick)
     async with (

@@ -18,8 +18,7 @@ from benchmarks.common.usage import forget_peak, usage_of
 from raflora.common.auth.identity import Role
 from raflora.common.lora.adapter import MAX_TENSORS
 from raflora.common.transport.channel import MAX_CALLS_PER_CONNECTION, Pem
-from raflora.coordinator.servicers.access import MAX_CALLS
-from raflora.coordinator.servicers.requests import MAX_REQUEST_BYTES
+from raflora.coordinator.servicers.access import MAX_CALLS, MAX_REQUEST_BYTES
 from raflora.v1 import federation_pb2, status_pb2, status_pb2_grpc
 
 pytestmark = pytest.mark.search

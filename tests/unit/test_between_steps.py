@@ -143,7 +143,7 @@ async def test_an_adapter_corrupted_during_a_round_is_not_aggregated(tmp_path: P
         version = -1
         async with asyncio.timeout(60):
             while not engine.state.round and "its bytes changed on disk" not in service.explanation():
-                version = await engine.wait_for_change(version, 30.0)
+                version = await engine.changes.wait(version, 30.0)
         assert engine.state.round == 0
 
 

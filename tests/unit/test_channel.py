@@ -1,6 +1,7 @@
 """Loopback address detection, and the gRPC options for keepalive, buffers and retries."""
 
 import json
+from dataclasses import astuple
 
 import pytest
 
@@ -29,7 +30,7 @@ def test_remote_addresses_and_loopback_lookalikes_are_not_loopback(address: str)
 
 def test_the_server_always_allows_the_clients_pings() -> None:
     for factor in (1.0, 0.5, 0.01):
-        keepalive = Keepalive().scaled(factor)
+        keepalive = Keepalive(*(seconds * factor for seconds in astuple(Keepalive())))
         allowed = dict(server_options(keepalive))["grpc.http2.min_ping_interval_without_data_ms"]
         assert int(allowed) < int(dict(client_options(keepalive))["grpc.keepalive_time_ms"])
 

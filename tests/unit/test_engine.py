@@ -364,12 +364,12 @@ async def test_a_client_that_left_is_not_lost_too() -> None:
 async def test_a_change_wakes_its_waiters() -> None:
     async with Bench(MemoryJournal()).running() as engine:
         await play(engine, FOUND)
-        version = engine.version
-        waiter = asyncio.create_task(engine.wait_for_change(version, 30.0))
+        version = engine.changes.version
+        waiter = asyncio.create_task(engine.changes.wait(version, 30.0))
         await engine.submit(Pause())
         assert await waiter > version
         await engine.submit(Pause())  # a duplicate is no change
-        assert await engine.wait_for_change(engine.version, 0.0) == engine.version
+        assert await engine.changes.wait(engine.changes.version, 0.0) == engine.changes.version
 
 
 async def test_deadlines_fire_without_any_request() -> None:
@@ -377,10 +377,10 @@ async def test_deadlines_fire_without_any_request() -> None:
     async with bench.running() as engine:
         hurried = replace(RULES, lease_ttl_seconds=0.1)  # the engine sleeps for at most a quarter of this
         await play(engine, replace(FOUND, rules=hurried), *map(joins, EVERYBODY))
-        version = engine.version
+        version = engine.changes.version
         bench.monotonic.seconds += 100.0
         while engine.state.open is None or not engine.state.open.is_extended:
-            version = await engine.wait_for_change(version, 30.0)
+            version = await engine.changes.wait(version, 30.0)
 
 
 async def test_pause_and_resume_in_one_batch_leave_two_entries() -> None:

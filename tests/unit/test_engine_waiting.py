@@ -18,8 +18,8 @@ from raflora.coordinator.federation.state import Membership, Phase
 async def test_a_waiting_client_is_woken_only_by_changes_that_concern_it() -> None:
     async with Bench(MemoryJournal()).running() as engine:
         await play(engine, FOUND, joins(ADA), joins(BOB))
-        seen = engine.version
-        ada, bob = (asyncio.create_task(engine.wait_for_news(c, seen, 30.0)) for c in (ADA, BOB))
+        seen = engine.changes.version
+        ada, bob = (asyncio.create_task(engine.changes.wait_for_news(c, seen, 30.0)) for c in (ADA, BOB))
         await play(engine, Pause(), Resume(), Evict(ADA, "noise"))
         await ada
         assert not bob.done()
@@ -31,7 +31,9 @@ async def test_waiting_clients_are_woken_when_the_federation_finishes() -> None:
     async with Bench(MemoryJournal()).running() as engine:
         await play(engine, replace(FOUND, rules=replace(RULES, num_rounds=1)), *map(joins, EVERYBODY))
         await play(engine, *(act for c in EVERYBODY for act in trains(c)))
-        waiting = [asyncio.create_task(engine.wait_for_news(c, engine.version, 30.0)) for c in EVERYBODY]
+        waiting = [
+            asyncio.create_task(engine.changes.wait_for_news(c, engine.changes.version, 30.0)) for c in EVERYBODY
+        ]
         await play(engine, publishes())
         await asyncio.gather(*waiting)
         assert engine.state.phase is Phase.FINISHED

@@ -12,9 +12,8 @@ from raflora.common.auth.identity import Role, Subject
 from raflora.common.errors import BadJoinToken, ConfigError, NotAllowed, NotAuthenticated
 from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.common.transport.channel import Tls
-from raflora.coordinator.identity.access import authorise
 from raflora.coordinator.identity.caller import Caller, current_caller, own_client_id, own_enrol_key, set_current_caller
-from raflora.coordinator.identity.gate import Gate
+from raflora.coordinator.identity.gate import Gate, authorise
 from raflora.coordinator.identity.security import security_of
 from raflora.coordinator.identity.server_certificates import IssuedCertificates, WatchedCertificates
 from raflora.coordinator.log_throttle import LogThrottle

@@ -20,7 +20,12 @@ from raflora.coordinator.federation.rounds import Contribution, Evaluation, Roun
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.service import CoordinatorService
-from raflora.coordinator.servicers.status_view import FRESH_CLIENTS, SHARED_SECONDS_A_CLIENT, SharedStatus, rounds_of
+from raflora.coordinator.servicers.status_view import (
+    FRESH_CLIENTS,
+    SHARED_SECONDS_A_CLIENT,
+    SharedStatus,
+    round_summary,
+)
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import status_pb2 as pb
 
@@ -61,7 +66,7 @@ def test_a_round_is_summarized_from_its_record(manifest: Manifest) -> None:
         (CEM, 8, Evaluation(1000)),
     )
     state = federation(record(1, [ADA, BOB], evaluations=evaluations, evaluated_at=44.0))
-    (summary,) = rounds_of(state, manifest, state.history)
+    (summary,) = (round_summary(state, manifest, record) for record in state.history)
     assert (summary.round, summary.adapter_digest, summary.learning_rate) == (1, "adapter-1", pytest.approx(0.1))
     assert (summary.training_seconds, summary.aggregation_seconds, summary.evaluation_seconds) == (30.0, 0.25, 3.0)
     assert (summary.accuracy, summary.eval_loss) == pytest.approx((0.8, 2.0))
@@ -77,13 +82,13 @@ def test_a_round_is_summarized_from_its_record(manifest: Manifest) -> None:
 
 def test_a_round_without_evaluations_has_no_accuracy(manifest: Manifest) -> None:
     state = federation(record(1, [ADA]))
-    (summary,) = rounds_of(state, manifest, state.history)
+    (summary,) = (round_summary(state, manifest, record) for record in state.history)
     assert (isnan(summary.accuracy), summary.evaluation_seconds, len(summary.evaluations)) == (True, 0.0, 0)
 
 
 def test_rounds_uncovered_is_counted_as_of_each_round(manifest: Manifest) -> None:
     state = federation(record(1, [ADA, CEM]), record(2, [ADA, BOB]), record(3, [ADA]), record(4, [CEM]))
-    summaries = rounds_of(state, manifest, state.history)
+    summaries = [round_summary(state, manifest, record) for record in state.history]
     uncovered = [[p.rounds_uncovered for p in summary.partitions] for summary in summaries]
     assert uncovered == [[0, 0, 0], [0, 0, 1], [0, 1, 2], [0, 0, 0]]
 

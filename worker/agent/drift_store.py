@@ -7,7 +7,6 @@ They never leave the site. If one is missing or damaged, the site trains that ro
 A result can take gigabytes, so it is read and written one module at a time.
 """
 
-import shutil
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -35,14 +34,9 @@ from raflora.worker.agent.context import JoinTerms
 from raflora.worker.agent.messages import Task
 from raflora.worker.trainer_protocol import Train
 
-_FOLDER = "drift"
+DRIFT = "drift"
 
 log = structlog.get_logger()
-
-
-def delete_drift_files(state_dir: Path) -> None:
-    """Free the disk space once the federation has finished."""
-    shutil.rmtree(state_dir / _FOLDER, ignore_errors=True)
 
 
 @dataclass(frozen=True)
@@ -100,7 +94,7 @@ class DriftStore:
 
     @property
     def _folder(self) -> Path:
-        return self.state_dir.absolute() / _FOLDER
+        return self.state_dir.absolute() / DRIFT
 
     def _result_path(self, number: int) -> Path:
         """Return a path that changes with each rollback, after which the site's results no longer apply."""

@@ -4,13 +4,12 @@ Requests are idempotent, because the key is stored durably before the first requ
 """
 
 import asyncio
-from dataclasses import dataclass
-from typing import Protocol
+from dataclasses import asdict, dataclass
 
 import structlog
 
 from raflora.common.auth.certificates import Certificate, read_certificate
-from raflora.common.auth.identity_folder import IdentityFolder
+from raflora.common.auth.identity_folder import ADDRESS_FILE, IdentityFolder
 from raflora.common.auth.join_token import JoinToken
 from raflora.common.errors import (
     BadJoinToken,
@@ -22,7 +21,6 @@ from raflora.common.errors import (
     Revoked,
     StorageFailed,
 )
-from raflora.common.system.file_stamp import FileStamp, file_stamp_of
 from raflora.common.text.timestamps import format_timestamp
 from raflora.common.transport.channel import Tls
 from raflora.common.version import software_version
@@ -48,13 +46,6 @@ class Admission:
     where: CoordinatorAddress
     client_id: str
     identity: IdentityFolder | None = None  # None: no TLS, or certificates from the site's own CA
-
-
-class CertificateMaintainer(Protocol):
-    """A background task that keeps the connection's certificates valid."""
-
-    async def keep(self) -> None:
-        """Run forever. Raises Revoked or NotAuthenticated when no valid certificate can be obtained."""
 
 
 async def admit(config: WorkerConfig, retrier: Retrier, clock: Clock, *, anew: bool = False) -> Admission:
@@ -107,18 +98,6 @@ async def handshake_by_token(config: WorkerConfig, clock: Clock) -> HandshakeRes
         return await Retrier(config.state_dir, clock).run(lambda: client.handshake(is_joining=False))
     finally:
         await client.close()
-
-
-def maintainer_of(
-    admission: Admission, client: CoordinatorClient, retrier: Retrier, clock: Clock
-) -> CertificateMaintainer | None:
-    """Return the background task that maintains the certificates, or None if there are none."""
-    if admission.identity is not None:
-        return Renewal(admission.identity, client, retrier, clock)
-    tls = admission.where.tls
-    if tls is not None and (tls.ca_file or tls.certificate_file):
-        return CertificateWatcher(Tls(tls.ca_file, tls.certificate_file, tls.key_file), client, clock)
-    return None
 
 
 class Renewal:
@@ -182,13 +161,13 @@ class CertificateWatcher:
         self._tls = tls
         self._client = client
         self._clock = clock
-        self._seen = _marks(tls)
+        self._seen = tls.stamps
 
     async def keep(self) -> None:
         """Poll the certificate files and reconnect after a change."""
         while True:
             await self._clock.sleep(WATCH_SECONDS)
-            found = _marks(self._tls)
+            found = self._tls.stamps
             if found == self._seen:
                 continue
             try:
@@ -200,6 +179,21 @@ class CertificateWatcher:
             else:
                 self._seen = found
                 log.info("certificate files read again")
+
+
+def maintainer_of(
+    admission: Admission, client: CoordinatorClient, retrier: Retrier, clock: Clock
+) -> Renewal | CertificateWatcher | None:
+    """Return what keeps the certificates valid, or None if there are none.
+
+    Its `keep` runs forever, and raises Revoked or NotAuthenticated when no valid certificate can be obtained.
+    """
+    if admission.identity is not None:
+        return Renewal(admission.identity, client, retrier, clock)
+    tls = admission.where.tls
+    if tls is not None and (tls.ca_file or tls.certificate_file):
+        return CertificateWatcher(Tls(tls.ca_file, tls.certificate_file, tls.key_file), client, clock)
+    return None
 
 
 async def _enroll(config: WorkerConfig, folder: IdentityFolder, retrier: Retrier, clock: Clock) -> Admission:
@@ -224,7 +218,7 @@ async def _enroll(config: WorkerConfig, folder: IdentityFolder, retrier: Retrier
     finally:
         await client.close()
     trusted = token.authority.encode()
-    await asyncio.to_thread(certificates.store_address, folder, address)
+    await asyncio.to_thread(folder.write, ADDRESS_FILE, f"{address}\n".encode())  # later starts need no token
     certificate = await asyncio.to_thread(certificates.store_certificate, folder, issued, key, trusted)
     log.info("came in", who=str(certificate.subject), expires=format_timestamp(certificate.not_after))
     return _admission(config, folder, certificate)
@@ -240,9 +234,7 @@ def _client_with(token: JoinToken, config: WorkerConfig, clock: Clock) -> Coordi
 
 
 def _admission(config: WorkerConfig, folder: IdentityFolder, certificate: Certificate) -> Admission:
-    files = TlsConfig(
-        ca_file=folder.tls.ca_file, certificate_file=folder.tls.certificate_file, key_file=folder.tls.key_file
-    )
+    files = TlsConfig(**asdict(folder.tls))
     address = _address_of(config.coordinator, folder.address)
     where = config.coordinator.model_copy(update={"address": address, "tls": files})
     return Admission(where, certificate.subject.name, folder)
@@ -287,7 +279,3 @@ def _check_same_authority(where: CoordinatorAddress, folder: IdentityFolder) -> 
 def _due_at(certificate: Certificate, spread: float) -> float:
     third_seconds = (certificate.not_after - certificate.not_before) / 3
     return certificate.not_after - third_seconds * (1 - spread)
-
-
-def _marks(tls: Tls) -> tuple[FileStamp, ...]:
-    return tuple(file_stamp_of(path) for path in (tls.ca_file, tls.certificate_file, tls.key_file) if path is not None)

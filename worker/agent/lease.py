@@ -5,10 +5,10 @@ from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from math import inf
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from raflora.common.errors import RafloraError, UnknownTask
-from raflora.common.system.background import in_background
+from raflora.common.system.background import first_to_end, in_background
 from raflora.worker.agent.messages import Progress, Task
 from raflora.worker.agent.transport.client import CoordinatorClient
 from raflora.worker.agent.transport.retry import Clock, Retrier, is_transient
@@ -68,20 +68,9 @@ class Lease:
 
     async def hold(self, work: Coroutine[Any, Any, Result]) -> Result:
         """Run `work` while renewing the lease. Cancels the work and raises LeaseLost if the task is revoked."""
-        working = asyncio.create_task(work)
-        heartbeats = asyncio.create_task(self._send_heartbeats())
-        try:
-            await asyncio.wait({working, heartbeats}, return_when=asyncio.FIRST_COMPLETED)
-            if working.done():
-                return working.result()
-            heartbeats.result()
-            raise LeaseLost(f"round {self._task.round}: the coordinator revoked the task")
-        finally:
-            working.cancel()
-            heartbeats.cancel()
-            await asyncio.gather(working, heartbeats, return_exceptions=True)
+        return await first_to_end(work, self._send_heartbeats())
 
-    async def _send_heartbeats(self) -> None:
+    async def _send_heartbeats(self) -> NoReturn:
         """Send heartbeats until the coordinator says to stop: immediately, on each new activity, and periodically.
 
         The work continues while the coordinator is unreachable.
@@ -93,7 +82,7 @@ class Lease:
             try:
                 should_continue = await self._client.heartbeat(self._task.lease_token, progress)
             except UnknownTask:
-                return
+                break
             except RafloraError as error:
                 if not is_transient(error):
                     raise
@@ -101,16 +90,10 @@ class Lease:
             else:
                 self._retrier.made()
                 if not should_continue:
-                    return
-            await self._until_next_beat()
-
-    async def _until_next_beat(self) -> None:
-        pause_seconds = heartbeat_pause_seconds(self._heartbeat_seconds, self._clock.chance())
-        async with (
-            in_background(self._clock.sleep(pause_seconds)) as paused,
-            in_background(self._activity_changed.wait()) as changed,
-        ):
-            await asyncio.wait((paused, changed), return_when=asyncio.FIRST_COMPLETED)
+                    break
+            pause_seconds = heartbeat_pause_seconds(self._heartbeat_seconds, self._clock.chance())
+            await first_to_end(self._clock.sleep(pause_seconds), self._activity_changed.wait())
+        raise LeaseLost(f"round {self._task.round}: the coordinator revoked the task")
 
 
 @asynccontextmanager

@@ -4,6 +4,7 @@ The agent communicates with the coordinator and with the trainer process. It nev
 """
 
 import asyncio
+import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, replace
@@ -53,7 +54,7 @@ from raflora.common.version import is_older, software_version
 from raflora.worker.agent import notices
 from raflora.worker.agent.context import JoinTerms, WorkerContext, record_egress, record_refusal
 from raflora.worker.agent.display import current_display
-from raflora.worker.agent.drift_store import delete_drift_files
+from raflora.worker.agent.drift_store import DRIFT
 from raflora.worker.agent.final_adapter import deliver_final_adapter
 from raflora.worker.agent.guard import policy, validation
 from raflora.worker.agent.guard.agreed_protection import check_agreed_protection, mark_of
@@ -80,7 +81,7 @@ from raflora.worker.agent.messages import (
     Task,
     printable,
 )
-from raflora.worker.agent.momentum_store import delete_momentum_files
+from raflora.worker.agent.momentum_store import MOMENTUM
 from raflora.worker.agent.personalization.gain import result_table
 from raflora.worker.agent.personalization.scheduler import PersonalizationScheduler
 from raflora.worker.agent.privacy.counts import NoisedCounts, has_noised_counts, noised_counts
@@ -98,7 +99,7 @@ from raflora.worker.agent.supervision.custom_script import ScriptLeft, check_scr
 from raflora.worker.agent.supervision.process import TaskFailed, UploadTimedOut
 from raflora.worker.agent.tasks.checks import NOTHING_TO_EVALUATE
 from raflora.worker.agent.tasks.runner import TaskRunner
-from raflora.worker.agent.transport.replicas import delete_change_files
+from raflora.worker.agent.transport.replicas import CHANGES
 from raflora.worker.config import WorkerConfig
 from raflora.worker.site_state import egress
 from raflora.worker.site_state.egress import CLAIMS_BUDGET, NOISED
@@ -401,8 +402,8 @@ class Agent:
     async def _conclude(self, polled: PollResult, terms: JoinTerms, loaded: Loaded) -> None:
         config = self._context.config
         log.info("the federation is over", why=polled.status_sentence)
-        for delete in (delete_drift_files, delete_change_files, delete_momentum_files):
-            await asyncio.to_thread(delete, config.state_dir)
+        for folder in (DRIFT, CHANGES, MOMENTUM):  # only a next round would read them
+            await asyncio.to_thread(shutil.rmtree, config.state_dir / folder, ignore_errors=True)
         await asyncio.to_thread(keep_checkpoints, config.state_dir, "")
         copy = SiteCopy(self._context, terms, loaded)
         await copy.keep(polled, self._opt_outs, will_personalize=self._personalization.is_wanted)

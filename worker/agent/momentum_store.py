@@ -5,19 +5,18 @@
 A site starts without momentum after a missed round or a rollback.
 """
 
-import shutil
 from pathlib import Path
 
 from raflora.common.lora.codec import digest_of
 from raflora.worker.agent.messages import Task
 from raflora.worker.trainer_protocol import MomentumFiles
 
-_FOLDER = "momentum"
+MOMENTUM = "momentum"
 
 
 def momentum_files(state_dir: Path, task: Task, stamp: str) -> MomentumFiles:
     """Return a task's files, and delete all others. No momentum outlives the `stamp`. Blocking."""
-    folder = state_dir.absolute() / _FOLDER
+    folder = state_dir.absolute() / MOMENTUM
     lineage = digest_of(f"{task.manifest_digest} {task.discarded_rounds} {stamp}".encode())[:16]
     earlier = folder / f"{lineage}-{task.round - 1}.bin"
     latest = folder / f"{lineage}-{task.round}.bin"
@@ -27,8 +26,3 @@ def momentum_files(state_dir: Path, task: Task, stamp: str) -> MomentumFiles:
         if path != earlier or is_repeated_sum:
             path.unlink()
     return MomentumFiles(str(earlier) if earlier.exists() else "", str(latest))
-
-
-def delete_momentum_files(state_dir: Path) -> None:
-    """Free the disk space once the federation has finished."""
-    shutil.rmtree(state_dir / _FOLDER, ignore_errors=True)

@@ -9,6 +9,7 @@ from typing import Any
 import structlog
 
 from raflora.common.errors import Revoked
+from raflora.common.system.background import first_to_end
 from raflora.common.system.processes import on_sigterm
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.telemetry.metrics import exposed
@@ -16,7 +17,7 @@ from raflora.common.version import software_version
 from raflora.worker.agent.auth.certificates import identity_in
 from raflora.worker.agent.auth.identity import enrol_key_of, lock_state_dir
 from raflora.worker.agent.context import WorkerContext
-from raflora.worker.agent.enrollment import Admission, CertificateMaintainer, admit, maintainer_of
+from raflora.worker.agent.enrollment import Admission, CertificateWatcher, Renewal, admit, maintainer_of
 from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.loop import Agent
@@ -126,9 +127,12 @@ async def _work_as(admission: Admission, config: WorkerConfig, trainer: TrainerP
         await asyncio.to_thread(trackers.close)
 
 
-async def _until_terminated(agent: Agent, trainer: TrainerProcess, keeper: CertificateMaintainer | None) -> None:
-    """Run the agent, and notify the coordinator if SIGTERM or a cancellation stops it."""
-    working = asyncio.create_task(_run_with_maintainer(keeper, agent))
+async def _until_terminated(agent: Agent, trainer: TrainerProcess, keeper: Renewal | CertificateWatcher | None) -> None:
+    """Run the agent, and notify the coordinator if SIGTERM or a cancellation stops it.
+
+    The agent also stops if `keeper` finds that no valid certificate is left.
+    """
+    working = asyncio.create_task(first_to_end(agent.run(), keeper.keep()) if keeper else agent.run())
 
     def terminate() -> None:
         trainer.kill()  # no more training follows, so there is no need to wait for the current step
@@ -146,18 +150,3 @@ async def _until_terminated(agent: Agent, trainer: TrainerProcess, keeper: Certi
         await asyncio.gather(working, return_exceptions=True)
         await agent.leave()
         raise
-
-
-async def _run_with_maintainer(keeper: CertificateMaintainer | None, agent: Agent) -> None:
-    """Run the agent alongside certificate upkeep. The agent also stops if no valid certificate is left."""
-    tasks = [asyncio.create_task(agent.run())]
-    if keeper is not None:
-        tasks.append(asyncio.create_task(keeper.keep()))
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        for task in done:
-            task.result()
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)

@@ -18,7 +18,7 @@ from raflora.common.auth.certificates import (
     signing_request,
 )
 from raflora.common.auth.identity import Role, Subject
-from raflora.common.auth.identity_folder import ADDRESS_FILE, AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE, IdentityFolder
+from raflora.common.auth.identity_folder import AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE, IdentityFolder
 from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError, NotAuthenticated
 from raflora.common.system.failpoints import reach
@@ -120,11 +120,6 @@ def store_certificate(folder: IdentityFolder, issued: IssuedCertificate, key: by
     folder.write(CERTIFICATE_FILE, issued.certificate)  # written last: it marks the identity as complete
     reach("identity.certificate_written")
     return certificate
-
-
-def store_address(folder: IdentityFolder, address: str) -> None:
-    """Store the coordinator's address, so that later starts need no join token."""
-    folder.write(ADDRESS_FILE, f"{address}\n".encode())
 
 
 def certificate_in(folder: IdentityFolder) -> Certificate:

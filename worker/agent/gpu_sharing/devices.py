@@ -77,13 +77,8 @@ async def _gpus(config: WorkerConfig) -> list[tuple[str, str]]:
 def _queue_folder(config: WorkerConfig) -> Path:
     """Return a queue folder for the current boot. Machines may share a home folder, but their clocks differ."""
     boot = _BOOT.read_text(encoding="ascii").strip() if _BOOT.exists() else "this-machine"
-    return _folder(config) / boot
-
-
-def _folder(config: WorkerConfig) -> Path:
-    if config.turns.folder is not None:
-        return config.turns.folder.expanduser().absolute()
-    return cache_folder() / "turns"
+    folder = config.turns.folder
+    return (cache_folder() / "turns" if folder is None else folder.expanduser().absolute()) / boot
 
 
 def cache_folder() -> Path:

@@ -8,8 +8,6 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-import structlog
-
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.system.background import in_background
 from raflora.worker.agent.supervision.process import RunningTrainer
@@ -17,8 +15,6 @@ from raflora.worker.agent.supervision.supervisor import Result as Answer
 from raflora.worker.agent.supervision.supervisor import TrainerProcess, send_end
 from raflora.worker.config import CUSTOM, WorkerConfig
 from raflora.worker.trainer_protocol import End, Request
-
-log = structlog.get_logger()
 
 
 class ScriptLeft(RafloraError):

@@ -1,6 +1,13 @@
-"""The task kind that evaluates the slice on the test split. Its values are metrics, class counts and sums."""
+"""The task kind that evaluates the slice on the test split. Its values are metrics, class counts and sums.
+
+If all records would take too long, a site evaluates a sample. Its size is chosen once, from a timed trial whose results
+stay at the site, so that all rounds are scored on the same records. If a coordinator could change one site's sample,
+the difference of two secure sums would reveal that site's figures.
+"""
 
 import asyncio
+import json
+import sys
 from base64 import b64decode
 from contextlib import suppress
 from dataclasses import replace
@@ -17,11 +24,13 @@ from raflora.worker.agent.guard.counts_release import counting_for, release_of, 
 from raflora.worker.agent.guard.report_offer import limits_of
 from raflora.worker.agent.personalization import history
 from raflora.worker.agent.privacy.disclosure import reported_evaluation, reported_metrics
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.agent.tasks.context import TaskContext, check_finite
-from raflora.worker.agent.tasks.evaluation_sample import within_time
 from raflora.worker.agent.tasks.kinds import Report, ReportKind
-from raflora.worker.trainer_protocol import CheckFacts, Evaluated
+from raflora.worker.trainer_protocol import CheckFacts, Evaluate, Evaluated
 
+MIN_SAMPLE = 100  # also the size of the trial
+_SAMPLE_FILE = "evaluation-sample.json"
 _VERSION_FILE = "test-versions.txt"  # the digest of each version, one per line
 
 log = structlog.get_logger()
@@ -106,7 +115,7 @@ class SliceEvaluation(ReportKind):
         async with site.trainer("evaluate", "evaluating") as trainer:
             evaluated = Evaluated(0)
             if not site.reports_only_facts:
-                evaluated = await trainer.evaluate(await within_time(site, request, trainer), site.on_progress)
+                evaluated = await trainer.evaluate(await _within_time(site, request, trainer), site.on_progress)
             if site.reports_facts:
                 check = CheckFacts(request, f"The global adapter of round {task.round}")
                 facts = await trainer.evaluate(check, site.on_progress)
@@ -135,3 +144,39 @@ def version_of(state_dir: Path, digest: str) -> int:
         digests.append(digest.encode())
         write_durably(file, b"\n".join(digests), mode=0o600)
     return len(digests) - 1
+
+
+async def _within_time(site: TaskContext, request: Evaluate, trainer: TrainerProcess) -> Evaluate:
+    """Return the request with a sample that fits the task's time limit. A site with a privacy budget takes none."""
+    num_records = site.terms.num_test_examples
+    fewest = max(MIN_SAMPLE, site.policy.min_examples)
+    if num_records <= 2 * MIN_SAMPLE or site.policy.privacy is not None:
+        return request
+    file = site.state_dir / _SAMPLE_FILE
+    key = site.task.manifest_digest
+    if not (size := await asyncio.to_thread(_stored_size, file, key)):
+        size = await _fitting_size(site, request, trainer) if site.task.time_limit_seconds else sys.maxsize
+        await asyncio.to_thread(write_durably, file, json.dumps({key: size}).encode())
+    size = max(size, fewest)
+    wanted = min(num_records, request.plan.max_examples or num_records)
+    if size >= wanted:
+        return request
+    log.warning("evaluating a sample of the test records", records=size, of=wanted, why="all would take too long")
+    return _with_size(request, size)
+
+
+async def _fitting_size(site: TaskContext, request: Evaluate, trainer: TrainerProcess) -> int:
+    began_at = site.worker.clock.now()
+    await trainer.evaluate(_with_size(request, MIN_SAMPLE), site.on_progress)
+    seconds = max(1e-3, site.worker.clock.now() - began_at)
+    return max(MIN_SAMPLE, int(MIN_SAMPLE * site.task.time_limit_seconds / seconds))
+
+
+def _stored_size(file: Path, key: str) -> int:
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        return int(json.loads(file.read_bytes())[key])
+    return 0
+
+
+def _with_size(request: Evaluate, size: int) -> Evaluate:
+    return replace(request, plan=replace(request.plan, max_examples=size))

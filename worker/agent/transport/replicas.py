@@ -1,7 +1,6 @@
 """The site's replica of the global adapter (common/changes/replica.py), which patches keep up to date."""
 
 import asyncio
-import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -79,8 +78,3 @@ class ReplicaCache:
     async def _download(self, cache: SliceCache, blob: Blob) -> Path:
         self.downloaded_bytes += blob.size_bytes
         return await cache.fetch(blob)
-
-
-def delete_change_files(state_dir: Path) -> None:
-    """Delete the replicas, the patches, the latest change and the carried errors."""
-    shutil.rmtree(state_dir / CHANGES, ignore_errors=True)

@@ -108,25 +108,9 @@ def blob(blob: Blob) -> pb.BlobReference:
     return pb.BlobReference(digest=blob.digest, size_bytes=blob.size_bytes)
 
 
-_KINDS = {
-    pb.TASK_KIND_TRAIN: TaskKind.TRAIN,
-    pb.TASK_KIND_EVALUATE: TaskKind.EVALUATE,
-    pb.TASK_KIND_STATISTICS: TaskKind.STATISTICS,
-}
-_STEPS = {
-    pb.MASKED_STEP_WORK: MaskedStep.WORK,
-    pb.MASKED_STEP_SHARE: MaskedStep.SHARE,
-    pb.MASKED_STEP_MASK: MaskedStep.MASK,
-    pb.MASKED_STEP_CONFIRM: MaskedStep.CONFIRM,
-    pb.MASKED_STEP_OPEN: MaskedStep.OPEN,
-}
-_OUTCOMES = {
-    pb.SUBMIT_OUTCOME_ACCEPTED: Outcome.ACCEPTED,
-    pb.SUBMIT_OUTCOME_DUPLICATE: Outcome.DUPLICATE,
-    pb.SUBMIT_OUTCOME_STALE: Outcome.STALE,
-    pb.SUBMIT_OUTCOME_SUPERSEDED: Outcome.SUPERSEDED,
-    pb.SUBMIT_OUTCOME_ROUND_CLOSED: Outcome.ROUND_CLOSED,
-}
+_KINDS = {pb.TaskKind.Value(f"TASK_KIND_{kind.name}"): kind for kind in TaskKind}
+_STEPS = {pb.MaskedStep.Value(f"MASKED_STEP_{step.name}"): step for step in MaskedStep}
+_OUTCOMES = {pb.SubmitOutcome.Value(f"SUBMIT_OUTCOME_{outcome.name}"): outcome for outcome in Outcome}
 
 
 def task_of(task: pb.Task) -> Task:
@@ -178,7 +162,7 @@ def answer_to(task: Task, asked: MaskedTask, content: bytes) -> pb.AnswerStepReq
         lease_token=task.lease_token,
         round=task.round,
         attempt=task.attempt,
-        step=next(number for number, step in _STEPS.items() if step is asked.step),
+        step=f"MASKED_STEP_{asked.step.name}",
         content=content,
         of_evaluation=task.kind is TaskKind.EVALUATE,
     )
