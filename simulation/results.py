@@ -6,11 +6,11 @@ Every row starts with the key of its run. This module does not train or plot.
 import csv
 import io
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import MISSING, dataclass, field, fields, replace
-from operator import add
+from operator import add, attrgetter
 from pathlib import Path
-from typing import Any, TypeVar, get_type_hints
+from typing import TypeVar, get_type_hints
 
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably
@@ -180,8 +180,8 @@ def header_of(kind: type[Row]) -> tuple[str, ...]:
 
 def values_of(row: Row) -> tuple[str | int | float, ...]:
     """Return a row's values in the order of its header."""
-    key = tuple(getattr(row.key, each.name) for each in fields(RunKey))
-    return key + tuple(getattr(row, each.name) for each in fields(row)[1:])
+    key, *values = vars(row).values()
+    return (*vars(key).values(), *values)
 
 
 def write_rows(path: Path, kind: type[Row], rows: Iterable[Row]) -> None:
@@ -200,6 +200,7 @@ def read_rows(path: Path, kind: type[AnyRow]) -> tuple[AnyRow, ...]:
         return ()
     columns = _columns(kind)
     names = [name for name, _ in columns]
+    width = len(fields(RunKey))
     rows = []
     with path.open(encoding="utf-8", newline="") as file:
         reader = csv.reader(file)
@@ -215,7 +216,7 @@ def read_rows(path: Path, kind: type[AnyRow]) -> tuple[AnyRow, ...]:
                 values = [convert(text) for (_, convert), text in zip(columns, texts, strict=True)]
             except ValueError:
                 raise ConfigError(f"{path}, line {reader.line_num}: not a row of {', '.join(names)}") from None
-            rows.append(_row_of(kind, values))
+            rows.append(kind(RunKey(*values[:width]), *values[width:]))
     return tuple(rows)
 
 
@@ -233,26 +234,23 @@ def read_results(folder: Path) -> Results:
 def write_results(results: Results, folder: Path) -> None:
     """Write runs.csv, rounds.csv, partitions.csv, accuracy.csv and, if measured, gains.csv, sorted by run."""
     for kind, rows in results.tables():
-        write_rows(folder / FILE_NAMES[kind], kind, sorted(rows, key=_by_key))
+        write_rows(folder / FILE_NAMES[kind], kind, sorted(rows, key=attrgetter("key")))
     if not results.gains:
         (folder / FILE_NAMES[GainRow]).unlink(missing_ok=True)  # left over from other settings
 
 
 def write_parquet(results: Results, folder: Path) -> None:
-    """Write the result tables as Parquet files.
-
-    Raises ModuleNotFoundError if pyarrow is not installed, and ConfigError if another file has a table's name.
-    """
-    import pyarrow  # noqa: PLC0415 - optional dependency
-    import pyarrow.parquet  # noqa: PLC0415
-
+    """Write the result tables as Parquet. Raises ConfigError without pyarrow, or if another file has their name."""
+    try:
+        import pyarrow.parquet  # noqa: PLC0415 - optional dependency
+    except ModuleNotFoundError as error:
+        raise ConfigError(f'--parquet needs {error.name}: pip install "raflora[science]"') from None
     folder.mkdir(parents=True, exist_ok=True)
     arrow_types = {str: pyarrow.string(), int: pyarrow.int64(), float: pyarrow.float64()}
     for kind, rows in results.tables():
         schema = pyarrow.schema([(name, arrow_types[convert]) for name, convert in _columns(kind)])
-        ordered = [values_of(row) for row in sorted(rows, key=_by_key)]
-        columns = [[values[index] for values in ordered] for index in range(len(schema))]
-        table = pyarrow.table(dict(zip(schema.names, columns, strict=True)), schema=schema)
+        ordered = (values_of(row) for row in sorted(rows, key=attrgetter("key")))
+        table = pyarrow.Table.from_pylist([dict(zip(schema.names, each, strict=True)) for each in ordered], schema)
         path = (folder / FILE_NAMES[kind]).with_suffix(".parquet")
         if path.exists() and not _is_parquet_table(path):
             raise ConfigError(f"{path}: exists, and this command did not write it; delete it or choose another --out")
@@ -270,17 +268,8 @@ def _is_parquet_table(path: Path) -> bool:
         return False
 
 
-def _by_key(row: Row) -> RunKey:
-    return row.key
-
-
 def _columns(kind: type[Row]) -> tuple[tuple[str, type], ...]:
     """Return the column names and types (str, int or float) of a flattened row."""
     types = get_type_hints(RunKey) | get_type_hints(kind)
     names = [each.name for each in (*fields(RunKey), *fields(kind)[1:])]
     return tuple((name, types[name]) for name in names)
-
-
-def _row_of(kind: type[AnyRow], values: Sequence[Any]) -> AnyRow:
-    width = len(fields(RunKey))
-    return kind(RunKey(*values[:width]), *values[width:])

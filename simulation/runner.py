@@ -97,7 +97,7 @@ def run_experiment(
         unwanted = untuned_plans(experiment) if experiment.tuning.decides_every_rate else ()
         finished = _finished_before(experiment, plans + unwanted, place)
         plans += tuple(plan for plan in unwanted if plan.key in finished)  # kept, so their twins need not run
-        _write_experiment(experiment, place.folder)
+        write_durably(place.folder / EXPERIMENT_FILE, (experiment.model_dump_json(indent=2) + "\n").encode())
         executor = ProcessExecutor(place, jobs) if backend is None else ThreadExecutor(place, backend, audience)
         with executor:
             dispatcher = _RunDispatcher(executor, place, audience, finished)
@@ -196,8 +196,7 @@ class _RunDispatcher:
                     case Ready():
                         return True
                     case RequestFailed():
-                        for plan in plans:
-                            self.failures.append((plan, event.sentence))
+                        self.failures += [(plan, event.sentence) for plan in plans]
                         self.audience.failed(plans[0], event.sentence)
                         return False
 
@@ -292,7 +291,3 @@ def _group_by_resources(plans: Iterable[RunPlan]) -> Iterable[list[RunPlan]]:
     for plan in plans:
         groups.setdefault(resource_key(plan.experiment), []).append(plan)
     return groups.values()
-
-
-def _write_experiment(experiment: ExperimentConfig, folder: Path) -> None:
-    write_durably(folder / EXPERIMENT_FILE, (experiment.model_dump_json(indent=2) + "\n").encode())

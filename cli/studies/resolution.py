@@ -19,15 +19,8 @@ from raflora.simulation.schedule import first_plans
 BUILT_IN = Path(__file__).resolve().parents[2] / "simulation" / "experiments"
 RESULTS = Path("runs")
 POOLED_BENCHMARK = "pooled"
-BENCHMARKS = (
-    "real",
-    "classifiers",
-    "language",
-    "vision",
-    "epsilon",
-    "rules",
-    POOLED_BENCHMARK,
-)  # each stands for the built-in experiments that begin with it
+# Each stands for the built-in experiments that begin with it.
+BENCHMARKS = ("real", "classifiers", "language", "vision", "epsilon", "rules", POOLED_BENCHMARK)
 
 # Seconds per optimizer step on one CPU core. They were measured once on a busy machine and are only rough estimates.
 _SECONDS_PER_STEP = {"features": 0.003, "layers": 0.2, "images": 0.015, "model": 1.5, "language": 1.4}
@@ -117,22 +110,13 @@ def resolve_experiment(name: str, wanted: ExperimentOptions = ExperimentOptions(
 
 def check_files(chosen: ResolvedExperiment) -> None:
     """Raise ConfigError if a local data file is missing. Datasets on the Hugging Face Hub are not checked."""
-    from raflora.simulation.data.text_data import DataLocator  # noqa: PLC0415 - imports the trainer's modules
-    from raflora.worker.readers.reading import FILE_KINDS, kind_of  # noqa: PLC0415
+    from raflora.simulation.executors.inputs import data_files  # noqa: PLC0415 - imports the trainer's modules
 
-    for arm in chosen.config.arms:
-        config = chosen.config.for_arm(arm)
-        place = DataLocator(config.data, chosen.folder)
-        named: dict[str, str | Path | None] = {"data.train": config.data.train, "data.test": config.data.test}
-        files = (*FILE_KINDS, ".zip")
-        named = {key: name for key, name in named.items() if kind_of(str(name)) in files}
-        named |= {"data.labels_file": config.data.labels_file, "clients.groups_file": config.clients.groups_file}
-        for key, name in named.items():
-            try:
-                if name is not None:
-                    place.find(Path(name), key)
-            except ConfigError as error:
-                raise ConfigError(f"{error}; pass the folder with --data (see `raflora docs datasets`)") from None
+    try:
+        for arm in chosen.config.arms:
+            list(data_files(chosen.config.for_arm(arm), chosen.folder))
+    except ConfigError as error:
+        raise ConfigError(f"{error}; pass the folder with --data (see `raflora docs datasets`)") from None
 
 
 def number_of_runs(experiment: ExperimentConfig) -> int:

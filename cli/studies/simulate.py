@@ -28,11 +28,12 @@ from raflora.cli.support.errors import ExitCode
 from raflora.cli.support.formatting import counted
 from raflora.cli.support.output import check_replaceable, open_table, print_screen, stderr_console, stdout_console
 from raflora.common.errors import ConfigError
+from raflora.simulation.experiment import ExperimentConfig
+from raflora.simulation.results import FILE_NAMES, write_parquet
 
 if TYPE_CHECKING:
     from raflora.simulation.executors.pool import Backend
     from raflora.simulation.executors.resources import ExperimentPaths
-    from raflora.simulation.experiment import ExperimentConfig
     from raflora.simulation.runner import ExperimentOutcome
 
 CACHE = Path("runs/cache")  # encoded records, shared by all experiments
@@ -100,14 +101,17 @@ def simulate(
     console = stdout_console() if format == "text" else stderr_console()
     outcome = run_with_progress(chosen, folder, options, console)
     if parquet:
-        write_as_parquet(outcome, folder)
+        write_parquet(outcome.results, folder)
     _print_outcome(chosen, folder, outcome, console, format)
     return ExitCode.FAILED if outcome.failures else ExitCode.OK
 
 
 def select_variant(chosen: ResolvedExperiment, ray: str = "") -> ResolvedExperiment:
     """Return the experiment's variant for this machine or cluster. Raises ConfigError for a missing package or file."""
-    missing = [name for name in _needed_by(chosen) if find_spec(name) is None]
+    data = chosen.config.data
+    needed = [*_NEEDED, *[_DIGITS_NEED] * ("digits" in (data.train, data.test))]
+    needed += [_MINILM_NEEDS] * (chosen.config.model.path == "minilm")
+    missing = [name for name in needed if find_spec(name) is None]
     if missing:
         raise ConfigError(f'raflora simulate needs {", ".join(missing)}: pip install "raflora[science]"')
     check_files(chosen)
@@ -134,9 +138,7 @@ def run_with_progress(
     place = ExperimentPaths(chosen.folder, folder.absolute(), options.cache.absolute())
     backend = _create_backend(chosen, place, options.jobs, options.ray)
     with SimulationScreen(console) as screen:
-        if warning := _selection_warning(folder, chosen.config):
-            screen.say(Text(warning, "yellow"))
-        if warning := _preset_warning(chosen):
+        for warning in filter(None, (_selection_warning(folder, chosen.config), _preset_warning(chosen))):
             screen.say(Text(warning, "yellow"))
         if variant := cpu_variant(chosen.config):
             screen.say(Text(f"No GPU is used, so the experiment's small variant runs ({variant}).", "yellow"))
@@ -149,7 +151,6 @@ def run_with_progress(
 
 def _check_results_folder(folder: Path) -> None:
     """Raise ConfigError if the results would replace a file that no simulation wrote."""
-    from raflora.simulation.results import FILE_NAMES  # noqa: PLC0415
     from raflora.simulation.runner import EXPERIMENT_FILE  # noqa: PLC0415
 
     check_replaceable(folder / EXPERIMENT_FILE, _EXPERIMENT_MARK)
@@ -169,7 +170,7 @@ def _create_backend(
     return ProcessBackend(place, jobs) if jobs and jobs > number_of_runs(chosen.config) else None
 
 
-def _selection_warning(folder: Path, experiment: "ExperimentConfig") -> str:
+def _selection_warning(folder: Path, experiment: ExperimentConfig) -> str:
     """Return a warning if the new tables will omit arms or seeds that the existing tables contain."""
     from raflora.simulation.runner import read_experiment  # noqa: PLC0415
 
@@ -198,16 +199,6 @@ def _preset_warning(chosen: ResolvedExperiment) -> str:
     )
 
 
-def write_as_parquet(outcome: "ExperimentOutcome", folder: Path) -> None:
-    """Write the tables as Parquet next to the CSV files. Raises ConfigError if pyarrow is missing."""
-    from raflora.simulation.results import write_parquet  # noqa: PLC0415
-
-    try:
-        write_parquet(outcome.results, folder)
-    except ModuleNotFoundError as error:
-        raise ConfigError(f'--parquet needs {error.name}: pip install "raflora[science]"') from None
-
-
 def _print_outcome(
     chosen: ResolvedExperiment, folder: Path, outcome: "ExperimentOutcome", console: Console, format: str
 ) -> None:
@@ -226,15 +217,6 @@ def _print_outcome(
 def failures_text(outcome: "ExperimentOutcome") -> Text:
     """Return a line that counts the failed runs and explains how to retry them."""
     return Text(f"{counted(len(outcome.failures), 'run')} failed; run the same command again to retry.", "red")
-
-
-def _needed_by(chosen: ResolvedExperiment) -> tuple[str, ...]:
-    more: tuple[str, ...] = ()
-    if "digits" in (chosen.config.data.train, chosen.config.data.test):
-        more += (_DIGITS_NEED,)
-    if chosen.config.model.path == "minilm":
-        more += (_MINILM_NEEDS,)
-    return (*_NEEDED, *more)
 
 
 def _roughly(seconds: float) -> str:

@@ -122,7 +122,7 @@ def _columns(group: ArmGroup) -> list[_Column]:
     arms = group.summaries
     gaps = {each.arm: each for each in differences(arms, group.baseline)}
     over = [gaps.get(each.arm) for each in arms]
-    columns = [
+    return [
         _Column("arm", "arm", [Text(plain(each.arm), style="dim" if each.is_reference else "bold") for each in arms]),
         _Column("accuracy", "accuracy %", [Text(spread_text(each.accuracy, points)) for each in arms]),
         _Column(
@@ -142,7 +142,6 @@ def _columns(group: ArmGroup) -> list[_Column]:
         _Column("down", "down", [Text(_bytes(each.download_bytes)) for each in arms]),
         _Column("runs", "runs", [Text(runs_text(each), style="yellow" if each.lost else "") for each in arms]),
     ]
-    return columns
 
 
 def _above(summary: ArmSummary) -> str:

@@ -106,8 +106,7 @@ def execute_run(run: RunPlan, material: RunResources, folder: Path, on_progress:
         return finished.runs[0]
     work = material.work(max(run.arm.global_rank, *(client.rank for client in population)))
     narrowest = min((min(module.in_features, module.out_features) for module in work.spec.modules), default=0)
-    per_rank = sum(module.in_features + module.out_features for module in work.spec.modules)
-    config = coordinator_config(run, material, population, narrowest_layer=narrowest, per_rank=per_rank)
+    config = coordinator_config(run, material, population, narrowest_layer=narrowest, per_rank=work.spec.per_rank)
     manifest = Manifest.of(config, work.spec, work.base_model_digest)
     if overrides := run.arm.recipe_name:
         manifest = replace(manifest, recipe_name=(manifest.recipe_name or LATEST) + overrides.removeprefix(LATEST))

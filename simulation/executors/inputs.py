@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from raflora.common.system.digests import digest_of_file
 from raflora.common.system.durable import write_durably
 from raflora.simulation.data.text_data import DataLocator
 from raflora.simulation.experiment import ExperimentConfig
@@ -28,7 +29,7 @@ class Input:
 
     def lies_in(self, root: Path) -> bool:
         """Return whether `root` contains all the files, with identical content."""
-        return all((root / file).is_file() and _digest_of(root / file) == was for file, was in self.files.items())
+        return all((root / file).is_file() and digest_of_file(root / file) == was for file, was in self.files.items())
 
     def laid_in(self, shelf: Path) -> Path:
         """Return the cache folder for this input on a node that does not have its own copy."""
@@ -75,17 +76,21 @@ def store_input(each: Input, contents: Mapping[str, bytes], shelf: Path) -> None
         write_durably(each.laid_in(shelf) / name, content)
 
 
-def _find_inputs(experiment: ExperimentConfig, folder: Path) -> Iterator[Input]:
+def data_files(experiment: ExperimentConfig, folder: Path) -> Iterator[tuple[str, Path]]:
+    """Yield each setting that names a local data file, with that file. Raises ConfigError if it does not exist."""
     data = experiment.data
-    clients = experiment.clients
-    model = experiment.model
     place = DataLocator(data, folder)
     for setting, name in (("data.train", data.train), ("data.test", data.test)):
-        if kind_of(name) in FILE_KINDS or name.endswith(".zip"):
-            yield _file(setting, place.find(Path(name), setting))
-    for setting, path in (("data.labels_file", data.labels_file), ("clients.groups_file", clients.groups_file)):
-        if path is not None:
-            yield _file(setting, place.find(path, setting))
+        if kind_of(name) in (*FILE_KINDS, ".zip"):
+            yield setting, place.find(Path(name), setting)
+    lists = {"data.labels_file": data.labels_file, "clients.groups_file": experiment.clients.groups_file}
+    yield from ((setting, place.find(path, setting)) for setting, path in lists.items() if path is not None)
+
+
+def _find_inputs(experiment: ExperimentConfig, folder: Path) -> Iterator[Input]:
+    model = experiment.model
+    for setting, path in data_files(experiment, folder):
+        yield _file(setting, path)
     if model.script:
         yield _file("model.script", Path(model.script[0]).absolute())
     if model.path in _PACKAGED:
@@ -93,14 +98,9 @@ def _find_inputs(experiment: ExperimentConfig, folder: Path) -> Iterator[Input]:
     inside = folder / Path(model.path).expanduser()
     if root := next((each for each in (inside, Path(model.path)) if each.is_dir()), None):
         files = sorted(path for path in root.rglob("*") if path.is_file())
-        digests = {path.relative_to(root).as_posix(): _digest_of(path) for path in files}
+        digests = {path.relative_to(root).as_posix(): digest_of_file(path) for path in files}
         yield Input("model.path", root.absolute(), digests, "")
 
 
 def _file(setting: str, path: Path) -> Input:
-    return Input(setting, path.absolute().parent, {path.name: _digest_of(path)}, path.name)
-
-
-def _digest_of(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
+    return Input(setting, path.absolute().parent, {path.name: digest_of_file(path)}, path.name)

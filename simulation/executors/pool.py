@@ -125,6 +125,7 @@ class Pool:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
+        self.is_far = backend.is_far
         self._jobs: deque[Job] = deque()
         self._changed = threading.Condition()
         self._slots: dict[Device, _TrainerSlot] = {}
@@ -136,11 +137,6 @@ class Pool:
         self._last_ready = time.monotonic()  # when a trainer was last seen ready
         self._is_closed = False
         self.has_lost = False  # whether a trainer was lost since the last call of `look`
-
-    @property
-    def is_far(self) -> bool:
-        """See Backend."""
-        return self._backend.is_far
 
     @property
     def size(self) -> int:

@@ -1,6 +1,6 @@
 """A backend of local trainer processes, for experiments with fewer runs than CPU cores."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -9,6 +9,7 @@ from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.executors.pool import Device, TrainerLost
 from raflora.simulation.executors.resources import ExperimentPaths
 from raflora.simulation.executors.run_processes import (
+    END_SECONDS,
     SILENCE_SECONDS,
     EncodingProgress,
     Heartbeat,
@@ -18,7 +19,6 @@ from raflora.simulation.executors.run_processes import (
 from raflora.simulation.executors.trainer import Trainer, TrainerRequest
 
 HERE = "this machine"
-_END_SECONDS = 5.0  # how long to wait for a killed process to exit
 
 
 class ProcessBackend:
@@ -42,7 +42,7 @@ class ProcessBackend:
     def start(self, _: Device) -> "LocalTrainer":
         """Start a trainer process."""
         self._started += 1
-        return LocalTrainer(start_process(self._place, self._started - 1, _PipedTrainer))
+        return LocalTrainer(start_process(self._place, self._started - 1, _trainer_handler))
 
     def close(self) -> None:
         """Do nothing; each process has already exited with its trainer."""
@@ -67,7 +67,7 @@ class LocalTrainer:
                 elif not isinstance(response, Heartbeat):
                     return response
         except (EOFError, OSError):
-            process.join(_END_SECONDS)
+            process.join(END_SECONDS)
             ended = describe_exit(process.exitcode or 0)
             raise TrainerLost(f"its process {ended}; see {self._member.log}") from None
         raise TrainerLost(f"its process did not respond for {SILENCE_SECONDS:.0f} s; see {self._member.log}")
@@ -75,11 +75,8 @@ class LocalTrainer:
     def end(self) -> None:
         """Kill the process."""
         self._member.process.kill()
-        self._member.process.join(_END_SECONDS)
+        self._member.process.join(END_SECONDS)
 
 
-class _PipedTrainer(Trainer):
-    """A Trainer that reports its encoding progress through a pipe."""
-
-    def __init__(self, connection: Connection, place: ExperimentPaths) -> None:
-        super().__init__(place, lambda done, total: connection.send(EncodingProgress(done, total)))
+def _trainer_handler(connection: Connection, place: ExperimentPaths) -> Callable[[TrainerRequest], Any]:
+    return Trainer(place, lambda done, total: connection.send(EncodingProgress(done, total))).carry_out

@@ -13,13 +13,13 @@ import subprocess
 import sys
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Any, Protocol, Self, TypeAlias
+from typing import Any, Self, TypeAlias
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import arrow_without_threads
@@ -81,15 +81,8 @@ class RequestFailed:
 
 
 Event: TypeAlias = EncodingProgress | RunProgress | Ready | RunRow | RequestFailed
-
-
-class RequestHandler(Protocol):
-    """The handler that executes requests inside a child process."""
-
-    def __init__(self, connection: Connection, place: ExperimentPaths) -> None: ...
-
-    def carry_out(self, order: Any) -> Any:
-        """Execute a request and return the response, which may describe an error."""
+# Builds, in a child process, the function that executes a request and returns the response, which may be an error.
+NewHandler: TypeAlias = Callable[[Connection, ExperimentPaths], Callable[[Any], Any]]
 
 
 @dataclass(eq=False)
@@ -137,7 +130,7 @@ class ProcessExecutor:
             if member.order is None:
                 return member
         if len(self.members) < self.size:
-            self.members.append(start_process(self.place, self.started, _RunHandler))
+            self.members.append(start_process(self.place, self.started, _run_handler))
             self.started += 1
             return self.members[-1]
         return None
@@ -196,7 +189,7 @@ def torch_has_gpu() -> bool:
     return answer.returncode == 0
 
 
-def start_process(place: ExperimentPaths, number: int, performer: "type[RequestHandler]") -> RunProcess:
+def start_process(place: ExperimentPaths, number: int, new_handler: NewHandler) -> RunProcess:
     """Start a process that executes the requests sent to it. Must be called from the main thread."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([*_LOADED])
@@ -205,7 +198,7 @@ def start_process(place: ExperimentPaths, number: int, performer: "type[RequestH
     log = place.folder / "logs" / f"process-{number}.log"
     log.parent.mkdir(parents=True, exist_ok=True)
     process = context.Process(
-        target=_serve_requests, args=(child_end, place, log, performer), daemon=True, name=f"simulate-{number}"
+        target=_serve_requests, args=(child_end, place, log, new_handler), daemon=True, name=f"simulate-{number}"
     )
     # The child inherits the ignored signal, so it ignores SIGINT from its first instruction.
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -225,18 +218,16 @@ def _stop_process(member: RunProcess) -> None:
         member.process.join(END_SECONDS)
 
 
-def _serve_requests(
-    connection: Connection, place: ExperimentPaths, log: Path, performer: "type[RequestHandler]"
-) -> None:
+def _serve_requests(connection: Connection, place: ExperimentPaths, log: Path, new_handler: NewHandler) -> None:
     """Execute requests in a child process until the parent exits."""
     with log.open("a", encoding="utf-8") as file:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
-    handler = performer(connection, place)
+    carry_out = new_handler(connection, place)
     _send_heartbeats(connection)
     try:
         while True:
-            connection.send(handler.carry_out(connection.recv()))
+            connection.send(carry_out(connection.recv()))
     except (EOFError, OSError):
         return  # the parent has exited; the next call resumes from what the run has written
 
@@ -256,21 +247,19 @@ def _send_heartbeats(connection: Connection) -> None:
     register_optimizer_step_post_hook(after_step)
 
 
-class _RunHandler:
-    """A request handler that executes runs and keeps the prepared model and data for the next run."""
+def _run_handler(connection: Connection, place: ExperimentPaths) -> Callable[[Request], Event]:
+    """Return a handler that executes runs and keeps the prepared model and data for the next run."""
+    materials = ResourceCache(place, lambda done, total: connection.send(EncodingProgress(done, total)))
 
-    def __init__(self, connection: Connection, place: ExperimentPaths) -> None:
-        self._connection = connection
-        self._place = place
-        self._materials = ResourceCache(place, self._report_encoding)
-
-    def carry_out(self, order: Request) -> Event:
-        """Execute a request. An error fails the request, but not the process."""
+    def carry_out(order: Request) -> Event:
         try:
+            prepared = materials.prepared(order.experiment)
             if isinstance(order, Prepare):
-                self._materials.prepared(order.experiment)
                 return Ready()
-            return self._execute_run(order)
+            work = materials.work(order.experiment)
+            from raflora.simulation.engine.play import execute_on_model  # noqa: PLC0415 - imports torch, loaded by now
+
+            return execute_on_model(order, prepared, place.of_run(order), connection.send, work)
         except BrokenPipeError:
             raise
         except Exception as error:  # a bug in one run must not affect the others
@@ -278,12 +267,4 @@ class _RunHandler:
             sys.stderr.flush()
             return RequestFailed(describe_error(error))
 
-    def _execute_run(self, plan: RunPlan) -> RunRow:
-        prepared = self._materials.prepared(plan.experiment)
-        work = self._materials.work(plan.experiment)
-        from raflora.simulation.engine.play import execute_on_model  # noqa: PLC0415 - imports torch, which is loaded by now
-
-        return execute_on_model(plan, prepared, self._place.of_run(plan), self._connection.send, work)
-
-    def _report_encoding(self, done: int, total: int) -> None:
-        self._connection.send(EncodingProgress(done, total))
+    return carry_out

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from operator import methodcaller
 from typing import Any, Protocol, Self
 
@@ -58,20 +58,6 @@ class Observer(Protocol):
         """Report a lost trainer and its consequence, or a problem that may soon stop the experiment."""
 
 
-@dataclass(eq=False)
-class RunThread:
-    """A thread that executes one run at a time, or has a trainer prepare the model and data."""
-
-    executor: "ThreadExecutor"
-    order: Request | None = None
-
-    def give(self, order: Request) -> None:
-        """Start the next request. The previous one must have finished."""
-        assert self.order is None, "one request at a time"  # noqa: S101
-        self.order = order
-        self.executor.begin(self, order)
-
-
 @dataclass
 class ThreadExecutor:
     """An executor with as many concurrent runs as there are trainers. Leaving its context stops all of them."""
@@ -79,16 +65,16 @@ class ThreadExecutor:
     place: ExperimentPaths
     backend: Backend
     observer: Observer
-    members: list[RunThread] = field(default_factory=list)
 
     def __enter__(self) -> Self:
         # Floating-point results can depend on the number of threads, and each run already has its own thread.
         self._one_thread = threadpoolctl.threadpool_limits(1)
-        self._events: queue.SimpleQueue[tuple[RunThread, Request, Event]] = queue.SimpleQueue()
+        self._events: queue.SimpleQueue[tuple[Request, Event]] = queue.SimpleQueue()
         self._threads: list[threading.Thread] = []
         self._loaded: dict[str, tuple[tuple[Input, ...], Loaded]] = {}  # by resource key
         self._pool = Pool(self.backend)
         self._size = 1
+        self._busy = 0  # requests whose last event `news` has not yielded yet
         self._last_scan = 0.0
         self._last_report = 0.0
         self._poll_pool()
@@ -100,30 +86,25 @@ class ThreadExecutor:
             thread.join(END_SECONDS)
         self._one_thread.restore_original_limits()
 
-    def idle(self) -> RunThread | None:
-        """Return a thread that can take a request, or None if there is already one busy thread per trainer."""
-        for member in self.members:
-            if member.order is None:
-                return member
-        if len(self.members) < self._size:
-            self.members.append(RunThread(self))
-            return self.members[-1]
-        return None
+    def idle(self) -> Self | None:
+        """Return what takes the next request, or None if there is already one busy thread per trainer."""
+        return self if self._busy < self._size else None
 
     def news(self) -> Iterator[tuple[Request, Event]]:
         """Yield the next event with its request, if one arrives within a short wait."""
         self._poll_pool()
         try:
-            member, order, event = self._events.get(timeout=POLL_SECONDS)
+            order, event = self._events.get(timeout=POLL_SECONDS)
         except queue.Empty:
             return
         if isinstance(event, Ready | RunRow | RequestFailed):
-            member.order = None
+            self._busy -= 1
         yield order, event
 
-    def begin(self, player: RunThread, order: Request) -> None:
+    def give(self, order: Request) -> None:
         """Execute a request in a new thread."""
-        thread = threading.Thread(target=self._execute, args=(player, order), daemon=True, name="run")
+        self._busy += 1
+        thread = threading.Thread(target=self._execute, args=(order,), daemon=True, name="run")
         self._threads = [each for each in self._threads if each.is_alive()] + [thread]
         thread.start()
 
@@ -139,25 +120,25 @@ class ThreadExecutor:
         while not self._pool.complaints.empty():
             self.observer.warned(f"{self._pool.complaints.get()}; other trainers take over")
 
-    def _execute(self, slot: RunThread, order: Request) -> None:
+    def _execute(self, order: Request) -> None:
         try:
-            event: Event = self._prepare(slot, order) if isinstance(order, Prepare) else self._execute_run(slot, order)
+            event: Event = self._prepare(order) if isinstance(order, Prepare) else self._execute_run(order)
         except Exception as error:  # a bug in one run must not affect the others
             event = RequestFailed(describe_error(error))
-        self._events.put((slot, order, event))
+        self._events.put((order, event))
 
-    def _prepare(self, slot: RunThread, order: Prepare) -> Ready:
+    def _prepare(self, order: Prepare) -> Ready:
         inputs = inputs_of(order.experiment, self.place.experiment_folder) if self.backend.is_far else ()
         load = Load(order.experiment, inputs)
-        encoded: EncodingCallback = lambda done, total: self._events.put((slot, order, EncodingProgress(done, total)))  # noqa: E731
+        encoded: EncodingCallback = lambda done, total: self._events.put((order, EncodingProgress(done, total)))  # noqa: E731
         self._loaded[load.material] = inputs, self._pool.submit(Job(load, load, encoded=encoded)).result()
         return Ready()
 
-    def _execute_run(self, slot: RunThread, plan: RunPlan) -> RunRow:
+    def _execute_run(self, plan: RunPlan) -> RunRow:
         inputs, loaded = self._loaded[resource_key(plan.experiment)]
         load = Load(plan.experiment, inputs)
         material = RunResources(**vars(loaded.described), work=lambda _: PooledWork(self._pool, load, loaded))
-        return execute_run(plan, material, self.place.of_run(plan), lambda news: self._events.put((slot, plan, news)))
+        return execute_run(plan, material, self.place.of_run(plan), lambda news: self._events.put((plan, news)))
 
 
 class PooledWork:

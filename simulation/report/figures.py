@@ -7,8 +7,8 @@ with a cross.
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from itertools import accumulate
+from dataclasses import dataclass, replace
+from itertools import accumulate, chain
 from statistics import fmean
 from typing import Any
 
@@ -25,9 +25,9 @@ from raflora.simulation.report.plotting import (
     set_round_axis,
     styles_for,
 )
-from raflora.simulation.report.summary import energy_above
+from raflora.simulation.report.summary import RunView, energy_above, views_of
 from raflora.simulation.report.tables import MEBI
-from raflora.simulation.results import WITHOUT_FEDERATION, GainRow, PartitionRow, Results, RoundRow, RunKey, RunRow
+from raflora.simulation.results import WITHOUT_FEDERATION, GainRow, Results, RunKey, RunRow
 from raflora.simulation.schedule import FINISHED
 
 _WIDE = 7.6
@@ -50,14 +50,12 @@ class PlotData:
     arms: tuple[str, ...]
     styles: Mapping[str, Style]
     runs: Mapping[str, tuple[RunRow, ...]]
-    rounds: Mapping[RunKey, tuple[RoundRow, ...]]
-    partitions: Mapping[RunKey, tuple[PartitionRow, ...]]
-    test: Mapping[RunKey, Mapping[tuple[int, int], float]]  # accuracy at (round, rank)
+    views: Mapping[RunKey, RunView]
 
     @property
     def last_round(self) -> int:
         """The last round of the longest run."""
-        return max((rows[-1].round for rows in self.rounds.values() if rows), default=1)
+        return max((view.rounds[-1].round for view in self.views.values() if view.rounds), default=1)
 
     @property
     def has_bands(self) -> bool:
@@ -79,7 +77,7 @@ def draw_all(results: Results, arms: Sequence[str] = ()) -> tuple[Plot, ...]:
     """Draw every plot for which one stage has data. Raises ConfigError if matplotlib is not installed."""
     data = gather(results, arms)
     if not data.merged:
-        return (accuracy_at_ranks(data),) if data.test else ()
+        return (accuracy_at_ranks(data),) if any(view.test for view in data.views.values()) else ()
     plots = [accuracy_over_rounds(data)]
     if data.mixed:
         plots += [energy_above_smallest(data), energy_per_partition(data)]
@@ -95,18 +93,7 @@ def gather(results: Results, arms: Sequence[str] = ()) -> PlotData:
     ordered = tuple(dict.fromkeys([*(arm for arm in arms if arm in present), *present]))
     runs = {arm: tuple(run for run in results.runs if run.key.arm == arm) for arm in ordered}
     references = [arm for arm in ordered if runs[arm][0].smallest_rank == runs[arm][0].global_rank]
-    test: dict[RunKey, dict[tuple[int, int], float]] = {}
-    for row in results.accuracy:
-        if row.split == "test":
-            test.setdefault(row.key, {})[row.round, row.rank] = row.accuracy
-    return PlotData(
-        arms=ordered,
-        styles=styles_for(ordered, references),
-        runs=runs,
-        rounds=_grouped(sorted(results.rounds, key=lambda row: row.round)),
-        partitions=_grouped(sorted(results.partitions, key=lambda row: (row.round, row.low))),
-        test=test,
-    )
+    return PlotData(ordered, styles_for(ordered, references), runs, views_of(results))
 
 
 def accuracy_over_rounds(material: PlotData) -> Plot:
@@ -130,14 +117,13 @@ def energy_above_smallest(material: PlotData) -> Plot:
     figure, (axis,) = new_figure(_WIDE, _HIGH)
 
     def curve(run: RunRow) -> Mapping[float, float]:
-        by_round: dict[int, list[PartitionRow]] = {}
-        for row in material.partitions.get(run.key, ()):
-            by_round.setdefault(row.round, []).append(row)
+        by_round = material.views[run.key].above
         shares = {number: energy_above(rows, run.smallest_rank) for number, rows in by_round.items()}
         return {number: max(share, _LEAST_ENERGY) for number, share in shares.items()}
 
     ends = _curves(axis, material, material.mixed, curve)
-    bounded = _rank_agnostic(material)
+    # The theorem applies to the first FlexLoRA arm with heterogeneous ranks.
+    bounded = [arm for arm in material.mixed if material.runs[arm][0].method == "flexlora"][:1]
     for arm in bounded:
         bound = _bound(material, arm)
         axis.plot(
@@ -163,7 +149,8 @@ def energy_above_smallest(material: PlotData) -> Plot:
     axis.set_ylabel("energy above the smallest rank (log)")
     label_ends(axis, ends)
     smallest = sorted({material.runs[arm][0].smallest_rank for arm in material.mixed})
-    of_rank = f"rank {smallest[0]}" if len(smallest) == 1 else f"each arm's own smallest rank ({_listed(smallest)})"
+    ranks = ", ".join(map(str, smallest))
+    of_rank = f"rank {ranks}" if len(smallest) == 1 else f"each arm's own smallest rank ({ranks})"
     caption = (
         f"Share of the global update's energy above {of_rank}, on a logarithmic scale; shares below "
         f"{_LEAST_ENERGY:g} are drawn at that value."
@@ -204,10 +191,9 @@ def accuracy_at_ranks(material: PlotData) -> Plot:
     figure, (axis,) = new_figure(_WIDE, _HIGH)
 
     def curve(run: RunRow) -> Mapping[float, float]:
-        found = material.test.get(run.key, {})
-        return {rank: 100 * accuracy for (number, rank), accuracy in sorted(found.items()) if number == run.rounds}
+        return {rank: 100 * accuracy for rank, accuracy in material.views[run.key].final(run).items()}
 
-    ranks = sorted({rank for of_run in material.test.values() for _, rank in of_run})
+    ranks = sorted({rank for view in material.views.values() for by_rank in view.test.values() for rank in by_rank})
     axis.set_xscale("log", base=2)
     ends = _curves(axis, material, material.arms, curve, marker="o", only_finished=True)
     axis.set_xticks(ranks, [str(rank) for rank in ranks])
@@ -227,7 +213,7 @@ def norm_over_rounds(material: PlotData) -> Plot:
     figure, (axis,) = new_figure(_WIDE, _HIGH)
 
     def curve(run: RunRow) -> Mapping[float, float]:
-        return {row.round: row.norm for row in material.rounds.get(run.key, ()) if 0 < row.norm < math.inf}
+        return {row.round: row.norm for row in material.views[run.key].rounds if 0 < row.norm < math.inf}
 
     ends = _curves(axis, material, material.arms, curve)
     axis.set_yscale("log")
@@ -247,8 +233,8 @@ def accuracy_against_download(material: PlotData) -> Plot:
     figure, (axis,) = new_figure(_WIDE, _HIGH)
 
     def curve(run: RunRow) -> Mapping[float, float]:
-        sent = accumulate(row.download_bytes for row in material.rounds.get(run.key, ()))
-        numbers = (row.round for row in material.rounds.get(run.key, ()))
+        sent = accumulate(row.download_bytes for row in material.views[run.key].rounds)
+        numbers = (row.round for row in material.views[run.key].rounds)
         so_far: dict[float, int] = dict(zip(numbers, sent, strict=True))
         return {number: so_far[number] / MEBI for number in _full_rank(material, run) if so_far.get(number, 0) > 0}
 
@@ -261,7 +247,7 @@ def accuracy_against_download(material: PlotData) -> Plot:
             style = material.styles[arm]
             xs = [spent[number] for number in shared]
             ys = [100 * reached[number] for number in shared]
-            axis.plot(xs, ys, color=style.colour, linestyle=style.dashes, linewidth=style.width, gid=id_of("line", arm))
+            axis.plot(xs, ys, **style.line, gid=id_of("line", arm))
             axis.plot(xs[-1:], ys[-1:], color=style.colour, marker="o", markersize=4)
             ends.append((xs[-1], ys[-1], arm, style))
     axis.set_xscale("log")
@@ -289,8 +275,7 @@ def _curves(
         if xs:
             single = {"marker": marker or "o", "markersize": 4} if marker or len(xs) == 1 else {}
             ys = [means[x] for x in xs]
-            drawn = {"color": style.colour, "linestyle": style.dashes, "linewidth": style.width}
-            axis.plot(xs, ys, gid=id_of("line", arm), **drawn, **single)
+            axis.plot(xs, ys, gid=id_of("line", arm), **style.line, **single)
             if len(finished) > 1 and data.has_bands:
                 low = [min(found[x] for found in finished if x in found) for x in xs]
                 high = [max(found[x] for found in finished if x in found) for x in xs]
@@ -301,14 +286,8 @@ def _curves(
             found = curve(run)
             xs = sorted(found)
             if xs:
-                axis.plot(
-                    xs,
-                    [found[x] for x in xs],
-                    color=style.colour,
-                    linestyle=style.dashes,
-                    linewidth=0.9,
-                    gid=id_of("lost", arm, run.key.seed),
-                )
+                thin = replace(style, width=0.9)
+                axis.plot(xs, [found[x] for x in xs], **thin.line, gid=id_of("lost", arm, run.key.seed))
                 axis.plot(xs[-1:], [found[xs[-1]]], color=style.colour, marker="x", markersize=6, markeredgewidth=1.6)
         if lost and not finished and (found := curve(lost[0])):
             ends.append((max(found), found[max(found)], f"{arm} ({lost[0].status.partition(':')[0]})", style))
@@ -320,7 +299,7 @@ def _stack(axis: Any, data: PlotData, arm: str) -> None:
 
     shares: dict[tuple[int, int], dict[int, list[float]]] = {}
     for run in _finished(data, arm) or data.runs[arm]:
-        for row in data.partitions.get(run.key, ()):
+        for row in chain.from_iterable(data.views[run.key].above.values()):
             shares.setdefault((row.low, row.high), {}).setdefault(row.round, []).append(100 * row.energy_share)
     axis.set_title(arm, color=INK, fontsize=9, loc="left")
     if not shares:
@@ -355,19 +334,10 @@ def _stack(axis: Any, data: PlotData, arm: str) -> None:
         floor += height[-1]
 
 
-def _listed(ranks: Sequence[int]) -> str:
-    return ", ".join(map(str, ranks))
-
-
-def _rank_agnostic(data: PlotData) -> tuple[str, ...]:
-    """Return the arm that the theorem applies to: the first FlexLoRA arm with heterogeneous ranks."""
-    return tuple(arm for arm in data.mixed if data.runs[arm][0].method == "flexlora")[:1]
-
-
 def _bound(data: PlotData, arm: str) -> Mapping[int, float]:
     """Return C gamma^t per round, with t counted from the first round. C and gamma are means over the seeds."""
     runs = [run for run in data.runs[arm] if math.isfinite(run.initial_energy_ratio)]
-    numbers = sorted({row.round for run in runs for row in data.rounds.get(run.key, ())})
+    numbers = sorted({row.round for run in runs for row in data.views[run.key].rounds})
     if not numbers:
         return {}
     first = fmean(run.initial_energy_ratio for run in runs)
@@ -377,8 +347,8 @@ def _bound(data: PlotData, arm: str) -> Mapping[int, float]:
 
 
 def _full_rank(data: PlotData, run: RunRow) -> Mapping[float, float]:
-    found = data.test.get(run.key, {})
-    return {number: accuracy for (number, rank), accuracy in found.items() if rank == run.global_rank}
+    found = data.views[run.key].test
+    return {number: by_rank[run.global_rank] for number, by_rank in found.items() if run.global_rank in by_rank}
 
 
 def _finished(data: PlotData, arm: str) -> tuple[RunRow, ...]:
@@ -389,13 +359,6 @@ def _means(curves: Sequence[Mapping[float, float]]) -> dict[float, float]:
     """Return, for each x, the mean of the curves that have a value at x."""
     places = {x for curve in curves for x in curve}
     return {x: fmean(curve[x] for curve in curves if x in curve) for x in sorted(places)}
-
-
-def _grouped(rows: Iterable[Any]) -> dict[RunKey, tuple[Any, ...]]:
-    found: dict[RunKey, list[Any]] = {}
-    for row in rows:
-        found.setdefault(row.key, []).append(row)
-    return {key: tuple(of_run) for key, of_run in found.items()}
 
 
 def gains_over_local_only(rows: Sequence[GainRow], styles: Mapping[str, Style]) -> Plot:

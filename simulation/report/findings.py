@@ -262,11 +262,11 @@ def _about_rounds(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
         yield Finding(
             "In every arm all clients have the same rank: no rank can collapse, and raFLoRA equals FlexLoRA.", True
         )
-    few = []
+    few: list[ArmSummary] = []
     for of_setting in by_setting(mixed).values():
         # Use the longest arm, because an arm that diverged early does not show how long the others ran.
         if max(each.rounds for each in of_setting) <= FEW_ROUNDS:
-            few += [each for each in of_setting]
+            few += of_setting
     if few:
         rounds = max(each.rounds for each in few)
         whose = "" if len(few) == len(mixed) else f" ({_listed([each.arm for each in few])})"
@@ -283,11 +283,8 @@ def _about_trust(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
 
 def _about_tuning(summaries: Sequence[ArmSummary], choices: Sequence[TuningChoice]) -> Iterator[Finding]:
     if len(summaries) > 1 and summaries[0].stage == SAME:
-        if have_one_rate(summaries):
-            sentence = "Learning rates were not tuned here: one shared value suits some arms better than others."
-        else:
-            sentence = "Learning rates were not tuned here: the configured values suit some arms better than others."
-        yield Finding(sentence, True)
+        values = "one shared value suits" if have_one_rate(summaries) else "the configured values suit"
+        yield Finding(f"Learning rates were not tuned here: {values} some arms better than others.", True)
     edge = [f"{each.arm} ({each.learning_rate:g})" for each in choices if each.at_the_edge]
     if edge:
         yield Finding(

@@ -96,19 +96,14 @@ def gains_table(summaries: Sequence[GainSummary]) -> Table | None:
         "each client picks among the three on its validation split. Significantly worse: clients, over all seeds, "
         "whose selected adapter is worse than local-only by more than the 95 % confidence interval on their test split."
     )
-    return Table(caption, HEADINGS, [cells_of(each) for each in summaries])
-
-
-def cells_of(summary: GainSummary) -> list[str]:
-    """Return one table row, in the order of HEADINGS."""
-    return [
-        summary.arm,
-        spread_text(summary.alone, points),
-        spread_text(summary.together, points),
-        spread_text(summary.home, points),
-        spread_text(summary.kept, points),
-        spread_text(summary.gained, signed_points),
-        spread_text(summary.worse_together, points),
-        spread_text(summary.worse_kept, points),
-        f"{summary.clearly_worse} of {summary.clients * summary.alone.n}",
+    rows = [
+        [
+            each.arm,
+            *(spread_text(accuracy, points) for accuracy in (each.alone, each.together, each.home, each.kept)),
+            spread_text(each.gained, signed_points),
+            *(spread_text(share, points) for share in (each.worse_together, each.worse_kept)),
+            f"{each.clearly_worse} of {each.clients * each.alone.n}",
+        ]
+        for each in summaries
     ]
+    return Table(caption, HEADINGS, rows)

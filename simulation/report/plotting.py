@@ -41,6 +41,11 @@ class Style:
     dashes: Any
     width: float = 1.8
 
+    @property
+    def line(self) -> dict[str, Any]:
+        """The arguments with which matplotlib draws the line."""
+        return {"color": self.colour, "linestyle": self.dashes, "linewidth": self.width}
+
 
 @dataclass(frozen=True)
 class Plot:

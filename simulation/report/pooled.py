@@ -5,15 +5,13 @@ after the last round, and for local-only training the mean over the sites. A lan
 """
 
 import math
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean, stdev
 
-from raflora.simulation.data.population import rank_counts
 from raflora.simulation.experiment import Arm, ClientsSection, ExperimentConfig
 from raflora.simulation.report.plotting import Plot, Style, label_ends, new_figure, set_round_axis, styles_for
-from raflora.simulation.report.summary import Spread
+from raflora.simulation.report.summary import Spread, count_by_rank
 from raflora.simulation.results import AccuracyRow, Results
 from raflora.simulation.schedule import BEST, FINISHED, SAME
 
@@ -91,7 +89,7 @@ def gap_plot(gap: Gap) -> Plot:
         style = styles[role]
         curve = dict.fromkeys((1, last), score.final.mean) if role in (POOLED, LOCAL) else score.curve
         values = [unit * value for value in curve.values()]
-        axis.plot(list(curve), values, color=style.colour, linestyle=style.dashes, linewidth=style.width)
+        axis.plot(list(curve), values, **style.line)
         ends.append((max(curve), values[-1], role, style))
     set_round_axis(axis, last)
     axis.set_ylim(bottom=0)
@@ -120,9 +118,7 @@ def _name_of(clients: ClientsSection) -> str:
 
 def _score_of(arm: Arm, clients: ClientsSection, results: Results, metric: str) -> ArmScore | None:
     runs = {run.key: run for run in results.runs if run.key.arm == arm.name and run.status == FINISHED}
-    sites: Counter[int] = Counter()
-    for rank, count in zip(clients.ranks, rank_counts(clients.ranks, clients.rank_weights, clients.count), strict=True):
-        sites[rank] += count
+    sites = count_by_rank(clients)
     measured: dict[int, dict[int, list[AccuracyRow]]] = {}  # by round and seed
     for row in results.accuracy:
         if row.key in runs and row.split == "test" and (arm.alone or row.rank == runs[row.key].global_rank):

@@ -77,8 +77,7 @@ def curves_plot(comparisons: Sequence[tuple[ExperimentConfig, Results]]) -> Plot
                 curve = dict.fromkeys((0, last) if name == POOLED else (last,), finals[name])
             values = [unit * each for each in curve.values()]
             style = styles[name]
-            line = {"linestyle": style.dashes, "linewidth": style.width} if len(curve) > 1 else {"marker": "o"}
-            axis.plot(list(curve), values, color=style.colour, **line)
+            axis.plot(list(curve), values, **(style.line if len(curve) > 1 else {"color": style.colour, "marker": "o"}))
             ends.append((last, values[-1], name, style))
         metric = f"{experiment.accuracy_is or 'accuracy'} (%)" if is_score else "loss"
         axis.set(title=f"{experiment.name.removeprefix('real-')}: {metric}", xlabel="round", xticks=range(last + 1))

@@ -12,7 +12,7 @@ from statistics import fmean, stdev
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.watching.warnings import is_diverging
 from raflora.simulation.data.population import rank_counts
-from raflora.simulation.experiment import Arm, ExperimentConfig
+from raflora.simulation.experiment import Arm, ClientsSection, ExperimentConfig
 from raflora.simulation.results import ALONE, WITHOUT_FEDERATION, PartitionRow, Results, RoundRow, RunKey, RunRow
 from raflora.simulation.schedule import BEST, FINISHED, SAME
 
@@ -150,7 +150,7 @@ def summarize(results: Results, experiment: ExperimentConfig | None = None) -> t
     order = {arm: index for index, arm in enumerate(arms)}
     ordered = sorted(groups, key=lambda at: (at[0] != SAME, order.get(at[1], len(order))))
     census = {name: _arm_settings(experiment, arm) for name, arm in arms.items()} if experiment else {}
-    views = _views(results)
+    views = views_of(results)
     return tuple(
         _summary([(run, views[run.key]) for run in groups[at]], census.get(at[1], ArmSettings())) for at in ordered
     )
@@ -200,11 +200,11 @@ def is_running_away(rounds: Sequence[RoundRow]) -> bool:
 
 
 @dataclass
-class _View:
+class RunView:
     """One run's rows, gathered in one pass over all of them."""
 
     rounds: list[RoundRow]
-    above: dict[int, list[PartitionRow]]
+    above: dict[int, list[PartitionRow]]  # by round
     test: dict[int, dict[int, float]]  # [round][rank]
 
     def final(self, run: RunRow) -> Mapping[int, float]:
@@ -212,8 +212,9 @@ class _View:
         return self.test.get(run.rounds, {})
 
 
-def _views(results: Results) -> Mapping[RunKey, _View]:
-    views = {run.key: _View([], {}, {}) for run in results.runs}
+def views_of(results: Results) -> Mapping[RunKey, RunView]:
+    """Group the rows by run."""
+    views = {run.key: RunView([], {}, {}) for run in results.runs}
     for round_row in results.rounds:
         if round_row.key in views:
             views[round_row.key].rounds.append(round_row)
@@ -228,16 +229,21 @@ def _views(results: Results) -> Mapping[RunKey, _View]:
     return views
 
 
-def _arm_settings(experiment: ExperimentConfig, arm: Arm) -> ArmSettings:
-    clients = experiment.for_arm(arm).clients
-    clients_of_rank: dict[int, int] = {}
+def count_by_rank(clients: ClientsSection) -> dict[int, int]:
+    """Return the number of clients of each rank."""
+    counts: dict[int, int] = {}
     for rank, count in zip(clients.ranks, rank_counts(clients.ranks, clients.rank_weights, clients.count), strict=True):
-        clients_of_rank[rank] = clients_of_rank.get(rank, 0) + count
+        counts[rank] = counts.get(rank, 0) + count
+    return counts
+
+
+def _arm_settings(experiment: ExperimentConfig, arm: Arm) -> ArmSettings:
+    clients_of_rank = count_by_rank(experiment.for_arm(arm).clients)
     words = ", ".join(f"{key} = {value}" for key, value in sorted(arm.set.items()))
     return ArmSettings(words, clients_of_rank, arm.options == MethodOptions(arm.method))
 
 
-def _summary(runs: Sequence[tuple[RunRow, _View]], census: ArmSettings) -> ArmSummary:
+def _summary(runs: Sequence[tuple[RunRow, RunView]], census: ArmSettings) -> ArmSummary:
     first = runs[0][0]
     finished = [(run, view) for run, view in runs if run.status == FINISHED and run.global_rank in view.final(run)]
     last = [view.rounds[-1] for _, view in finished if view.rounds]
@@ -261,7 +267,9 @@ def _summary(runs: Sequence[tuple[RunRow, _View]], census: ArmSettings) -> ArmSu
         global_rank=first.global_rank,
         census=census,
         finished=len(finished),
-        lost=tuple(_why(run) for run, view in runs if (run, view) not in finished),
+        lost=tuple(
+            NOT_MEASURED if run.status == FINISHED else run.status for run, view in runs if (run, view) not in finished
+        ),
         accuracy=spread_of(full_rank.values()),
         own_ranks=spread_of(own_ranks.values()),
         own_ranks_of_seed=own_ranks,
@@ -280,10 +288,6 @@ def _summary(runs: Sequence[tuple[RunRow, _View]], census: ArmSettings) -> ArmSu
     )
 
 
-def _why(run: RunRow) -> str:
-    return NOT_MEASURED if run.status == FINISHED else run.status
-
-
 def _at_own_ranks(final: Mapping[int, float], clients_of_rank: Mapping[int, int] | None) -> float:
     """Return the mean accuracy over all clients; NaN if any client's rank was not evaluated."""
     held = {rank: count for rank, count in (clients_of_rank or {}).items() if count}
@@ -292,7 +296,7 @@ def _at_own_ranks(final: Mapping[int, float], clients_of_rank: Mapping[int, int]
     return sum(count * final[rank] for rank, count in held.items()) / sum(held.values())
 
 
-def _energies(finished: Sequence[tuple[RunRow, _View]]) -> Mapping[int, Spread]:
+def _energies(finished: Sequence[tuple[RunRow, RunView]]) -> Mapping[int, Spread]:
     num_rounds = max((run.rounds for run, _ in finished), default=0)
     wanted = sorted({number for number in (*EARLY_ROUNDS, num_rounds) if 1 <= number <= num_rounds})
     return {
