@@ -105,24 +105,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             quiet_grpc_core()
             result = app(tokens, exit_on_error=False, print_error=False)
         sys.stdout.flush()
-    except MissingArgumentError as error:
-        command = " ".join(error.command_chain or ())
-        missing = error.argument.name if error.argument else "an argument"
-        value = " with a value" if missing.startswith("-") else ""
-        return _report_error(
-            f"raflora {command}: {missing}{value} is required; `raflora {command} --help`", ExitCode.USAGE
-        )
-    except UnusedCliTokensError as error:
-        command = " ".join(error.command_chain or ())
-        words = " ".join(error.unused_tokens or ())
-        message = (
-            f"raflora {command}: {words!r} is an unexpected argument; `raflora {command} --help` lists the options"
-        )
-        return _report_error(message, ExitCode.USAGE)
     except CycloptsError as error:
-        command = " ".join(error.command_chain or ())
-        more = f"`raflora {command} --help` lists the options." if command else "`raflora --help` lists the commands."
-        return _report_error(f"{error} {more}", ExitCode.USAGE)
+        return _report_error(_usage_message(error), ExitCode.USAGE)
     except RafloraError as error:
         return _report_error(error_message(error), exit_code_of(error))
     except BrokenPipeError:
@@ -137,6 +121,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         return ExitCode.INTERRUPTED
     return result if isinstance(result, int) else ExitCode.OK
+
+
+def _usage_message(error: CycloptsError) -> str:
+    command = " ".join(("raflora", *(error.command_chain or ())))
+    if isinstance(error, MissingArgumentError):
+        missing = error.argument.name if error.argument else "an argument"
+        return f"{command}: {missing}{' with a value' * missing.startswith('-')} is required; `{command} --help`"
+    if isinstance(error, UnusedCliTokensError):
+        words = " ".join(error.unused_tokens or ())
+        return f"{command}: {words!r} is an unexpected argument; `{command} --help` lists the options"
+    return f"{error} `{command} --help` lists the {'options' if error.command_chain else 'commands'}."
 
 
 def _never_fail_on_encoding() -> None:

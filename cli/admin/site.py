@@ -70,9 +70,7 @@ def add(
     if out is not None:
         sweep_parts(out.parent, of=out.name)
         write_durably(out, f"{token.text}\n".encode(), mode=0o600)
-        token_or_path = str(out)
-    else:
-        token_or_path = token.text
+    token_or_path = token.text if out is None else str(out)
     if format == "json":
         key = "join_token_file" if out else "join_token"
         print(json.dumps({**_as_json(site), "coordinator": token.address, key: token_or_path}, indent=2))
@@ -122,12 +120,7 @@ def _too_few_sites(access: AuthorityAccess) -> str:
     try:
         aggregation = read_toml(access.folder.parent / "federation.toml")["aggregation"]
         fewest = int(aggregation.get("min_organisations", MIN_ORGANISATIONS)) if aggregation["masked"] else 0
-    except (
-        ConfigError,
-        LookupError,
-        ValueError,
-        TypeError,
-    ):  # the coordinator may have another file
+    except (ConfigError, LookupError, ValueError, TypeError):  # the coordinator may have another file
         return ""
     found = sum(not site.is_revoked for site in access.issuer.registry.sites())
     return describe_too_few(found, fewest, is_private="epsilon" in aggregation) if found < fewest else ""

@@ -104,11 +104,9 @@ def _journal_file(path: Path) -> Check:
         return ok("journal", f"{path.absolute()}: does not exist yet; the first start creates it")
     advice = "stop the coordinator, keep the whole folder, and restore a backup"
     try:
-        connection = sqlite3.connect(f"file:{quote(str(path.absolute()))}?mode=ro", uri=True, timeout=_CONNECT_SECONDS)
-        try:
+        url = f"file:{quote(str(path.absolute()))}?mode=ro"
+        with closing(sqlite3.connect(url, uri=True, timeout=_CONNECT_SECONDS)) as connection:
             found = str(connection.execute("PRAGMA integrity_check(1)").fetchone()[0])
-        finally:
-            connection.close()
     except sqlite3.DatabaseError as error:
         return failed("journal", f"{path}: {error}", advice)
     if found != "ok":

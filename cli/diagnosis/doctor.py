@@ -3,7 +3,7 @@
 import asyncio
 import json
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
@@ -28,7 +28,6 @@ from raflora.cli.diagnosis.machine import (
 )
 from raflora.cli.diagnosis.network import (
     Target,
-    bad_token,
     check_certificate_files,
     check_connections,
     check_identity,
@@ -40,6 +39,7 @@ from raflora.cli.diagnosis.self_test import run_self_test
 from raflora.cli.joining.data_findings import show_data
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import ExitCode
+from raflora.cli.support.formatting import split_labels
 from raflora.cli.support.multi_worker import files_of
 from raflora.cli.support.output import Format, open_table, print_screen
 from raflora.cli.support.roles import YOUR_SCRIPT, Role, role_of, site_settings_of
@@ -116,18 +116,14 @@ async def doctor(
     if device is not None:
         raise ConfigError("--device belongs to --self-test; otherwise use --set model.device=DEVICE")
     files = files_of([config]) if config is not None and config.is_dir() else (config,)
-    checks = [check for file in files async for check in _checks(file, role, set_, connection)]
+    checks = [check for file in files for check in await _checks(file, role, set_, connection)]
     return _report(checks, format)
 
 
 async def _check_data(checked: DataOptions, set_: tuple[str, ...]) -> None:
     if checked.data is None or not checked.model:
         raise ConfigError("--data FILE and --model MODEL must be used together")
-    labels = (
-        checked.labels
-        if checked.labels[1:]
-        else tuple(filter(None, map(str.strip, "".join(checked.labels).split(","))))
-    )
+    labels = split_labels(checked.labels)
     task = checked.task or (TEXTS if labels else CAUSAL_LM)
     if task not in (known := [name for name in KNOWN_TASKS if name != CUSTOM]):
         raise ConfigError(f"--task {task}: expected one of {', '.join(known)}")
@@ -150,30 +146,20 @@ def _report(checks: list[Check], format: Format) -> int:
 
 async def _checks(
     config: Path | None, role: Role | None, overrides: tuple[str, ...], connection: Connection
-) -> AsyncIterator[Check]:
+) -> list[Check]:
     if config is None and role is None:
-        for check in check_versions():
-            yield check
-        async for check in _observer(connection):
-            yield check
-        return
+        return [*check_versions(), *await _observer(connection)]
     if replace(connection, timeout_seconds=Connection().timeout_seconds) != Connection():
         raise ConfigError("the settings define the connection; omit --coordinator, --identity and the TLS flags")
     try:
         role = role or role_of(config)
         settings = _settings(role, config, overrides)
     except ConfigError as error:
-        yield failed("settings", str(error), _advice(config))
-        return
-    yield ok("settings", f"{config or 'the environment'}: {role} settings")
-    for check in check_versions(role):
-        yield check
+        return [failed("settings", str(error), _advice(config))]
+    checks = [ok("settings", f"{config or 'the environment'}: {role} settings"), *check_versions(role)]
     if isinstance(settings, WorkerConfig):
-        async for check in _worker(settings, connection.timeout_seconds):
-            yield check
-    else:
-        for check in await asyncio.to_thread(lambda: list(check_coordinator(settings, time.time()))):
-            yield check
+        return checks + await _worker(settings, connection.timeout_seconds)
+    return checks + await asyncio.to_thread(list, check_coordinator(settings, time.time()))
 
 
 def _advice(config: Path | None) -> str:
@@ -190,40 +176,31 @@ def _settings(role: Role, config: Path | None, overrides: tuple[str, ...]) -> Wo
     return with_policy_file(site_settings_of(config, overrides))
 
 
-async def _observer(connection: Connection) -> AsyncIterator[Check]:
+async def _observer(connection: Connection) -> list[Check]:
     """Run the checks that need only the connection flags."""
     try:
         identity = connection.shown_identity
         tls = connection.tls
         address = connection.address
     except ConfigError as error:
-        yield failed("settings", str(error))
-        return
-    is_observer = False
+        return [failed("settings", str(error))]
+    checks: list[Check] = []
     if identity is not None:
-        for check in check_identity(identity, time.time()):
-            yield check
-        is_observer = is_human_identity(identity)
+        checks += check_identity(identity, time.time())
     elif tls is not None:
-        for check in check_certificate_files(tls, time.time()):
-            yield check
-    async for check in check_connections(Target(address, tls, connection.timeout_seconds, looks_on=is_observer)):
-        yield check
+        checks += check_certificate_files(tls, time.time())
+    is_observer = identity is not None and is_human_identity(identity)
+    return checks + await check_connections(Target(address, tls, connection.timeout_seconds, looks_on=is_observer))
 
 
-async def _worker(config: WorkerConfig, timeout_seconds: float) -> AsyncIterator[Check]:
-    found, target = _credentials(config, timeout_seconds)
-    for check in found:
-        yield check
+async def _worker(config: WorkerConfig, timeout_seconds: float) -> list[Check]:
+    checks, target = _credentials(config, timeout_seconds)
     if target is not None:
-        async for check in check_connections(replace(target, site=config)):
-            yield check
+        checks += await check_connections(replace(target, site=config))
     if config.coordinator.store:
-        yield await asyncio.to_thread(check_store, config.coordinator.store)
-    for check in await asyncio.to_thread(lambda: list(_site(config))):
-        yield check
-    for check in await check_gpu_sharing(config):
-        yield check
+        checks.append(await asyncio.to_thread(check_store, config.coordinator.store))
+    checks += await asyncio.to_thread(list, _site(config))
+    return checks + await check_gpu_sharing(config)
 
 
 def _credentials(config: WorkerConfig, timeout_seconds: float) -> tuple[list[Check], Target | None]:
@@ -237,7 +214,8 @@ def _credentials(config: WorkerConfig, timeout_seconds: float) -> tuple[list[Che
     try:
         token = join_token_of(where)
     except (BadJoinToken, ConfigError) as error:
-        return [bad_token(error)], None
+        advice = "copy the whole line again, or ask the operator for a new one"
+        return [failed("join token", str(error), advice)], None
     if token is not None and (where.tls is not None or where.insecure):
         other = "[coordinator.tls]" if where.tls is not None else "insecure = true"
         return [failed("identity", f"a join token and {other} contradict each other", "remove one of them")], None

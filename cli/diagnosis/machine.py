@@ -13,12 +13,13 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from importlib.metadata import PackageNotFoundError, version
+from importlib.metadata import version
 from pathlib import Path
 from time import monotonic
 
 from raflora.cli.diagnosis.checks import Check, failed, ok, warning
 from raflora.cli.support.formatting import counted, human_seconds, plain
+from raflora.cli.support.output import installed_version
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import is_disk_full
 from raflora.common.system.environment import current_environment
@@ -79,17 +80,11 @@ def check_versions(role: str = "") -> Iterator[Check]:
 
 
 def _worker_packages() -> Check:
-    found = []
-    missing = []
-    for package in WORKER_PACKAGES:
-        try:
-            found.append(f"{package} {version(package)}")
-        except PackageNotFoundError:
-            missing.append(package)
-    if missing:
+    found = {package: installed_version(package) for package in WORKER_PACKAGES}
+    if missing := [package for package, number in found.items() if not number]:
         advice = 'install torch for your GPU first, then: pip install "raflora[worker]"'
         return failed("training libraries", f"{', '.join(missing)} not installed", advice)
-    return ok("training libraries", ", ".join(found))
+    return ok("training libraries", ", ".join(map(" ".join, found.items())))
 
 
 def _sqlite(found: tuple[int, ...]) -> Check:
@@ -110,7 +105,10 @@ def check_disk(name: str, folder: Path, mounts: str | None = None) -> Iterator[C
         return
     try:
         free_bytes = shutil.disk_usage(existing).free
-        _test_write(existing if existing == folder.absolute() else None)
+        if existing == folder.absolute():
+            with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
+                file.write(b"\0" * 65_536)
+                os.fsync(file.fileno())
     except OSError as error:
         yield _disk_error(name, folder, error)
         return
@@ -129,15 +127,6 @@ def check_disk(name: str, folder: Path, mounts: str | None = None) -> Iterator[C
         yield warning(name, space, "disk space is low; adapters and checkpoints may need more")
     else:
         yield ok(name, f"{space}{f' ({kind})' if kind else ''}")
-
-
-def _test_write(folder: Path | None) -> None:
-    """Write and fsync an anonymous temporary file in `folder`. Does nothing if `folder` is None."""
-    if folder is None:
-        return
-    with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
-        file.write(b"\0" * 65_536)
-        os.fsync(file.fileno())
 
 
 def _disk_error(name: str, folder: Path, error: OSError) -> Check:

@@ -2,10 +2,12 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import chain
 from pathlib import Path
+from typing import TypeVar
 
 import grpc.aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
@@ -19,7 +21,6 @@ from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import IdentityFolder
 from raflora.common.auth.join_token import JoinToken
 from raflora.common.errors import (
-    BadJoinToken,
     ConfigError,
     NotAllowed,
     NotAuthenticated,
@@ -50,6 +51,8 @@ from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.agent.transport.presigned_urls import StoreFailed, check_reachable
 from raflora.worker.agent.transport.wire_messages import handshake_result_of
 from raflora.worker.config import WorkerConfig
+
+Answer = TypeVar("Answer")
 
 MOST_CLOCK_SECONDS = 60.0
 FEW_DAYS_SECONDS = 7 * DAY_SECONDS
@@ -85,27 +88,25 @@ class Target:
     site: WorkerConfig | None = None  # the site's settings, if a worker is being checked
 
 
-async def check_connections(target: Target) -> AsyncIterator[Check]:
+async def check_connections(target: Target) -> list[Check]:
     """Check the connection to each coordinator. If one of them is serving, other failures become warnings."""
-    results = [
-        [check async for check in check_connection(replace(target, address=address))]
-        for address in addresses_of(target.address)
-    ]
+    results = [await check_connection(replace(target, address=address)) for address in addresses_of(target.address)]
     is_served = any(worst(checks) is not Verdict.FAILED and checks[-1].name != _STANDBY for checks in results)
-    for check in (check for checks in results for check in checks):
-        yield replace(check, verdict=Verdict.WARNING) if is_served and check.verdict is Verdict.FAILED else check
+    return [
+        replace(check, verdict=Verdict.WARNING) if is_served and check.verdict is Verdict.FAILED else check
+        for check in chain.from_iterable(results)
+    ]
 
 
-async def check_connection(target: Target, now: Callable[[], float] = time.time) -> AsyncIterator[Check]:
+async def check_connection(target: Target) -> list[Check]:
     """Check each connection step until one fails. If all succeed, check the coordinator's responses."""
+    checks = []
     if not is_this_machine(target.address) and (variable := unusable_variable(host_of(target.address))):
-        yield warning("proxy", f"{variable} is ignored, because it is not an HTTP proxy", f"write it as {PROXY_FORM}")
-    probed = await asyncio.to_thread(probe, target.address, target.tls, target.timeout_seconds, now())
-    for check in steps(target, probed):
-        yield check
-    if probed.failed is ContactStep.DONE:
-        async for check in _check_responses(target, now):
-            yield check
+        ignored = f"{variable} is ignored, because it is not an HTTP proxy"
+        checks.append(warning("proxy", ignored, f"write it as {PROXY_FORM}"))
+    probed = await asyncio.to_thread(probe, target.address, target.tls, target.timeout_seconds, time.time())
+    checks += steps(target, probed)
+    return checks + await _check_responses(target) if probed.failed is ContactStep.DONE else checks
 
 
 def steps(target: Target, probed: ProbeResult) -> Iterator[Check]:
@@ -137,29 +138,24 @@ def steps(target: Target, probed: ProbeResult) -> Iterator[Check]:
             yield ok(_NAMES[step], "none: the connection is not encrypted")
 
 
-async def _check_responses(target: Target, now: Callable[[], float]) -> AsyncIterator[Check]:
+async def _check_responses(target: Target) -> list[Check]:
     async with client_channel(target.address, target.tls) as channel:
         try:
-            for check in await _check_federation(channel, target, now):
-                yield check
+            checks = await _check_federation(channel, target)
         except OnStandby as error:
-            yield ok(_STANDBY, plain(str(error)))
-            return
+            return [ok(_STANDBY, plain(str(error)))]
         except RafloraError as error:
-            yield _refused(error)
-            return
-        if target.site is None and not target.is_join_token:
-            for check in await _warnings(channel, target):
-                yield check
+            return [_refused(error)]
+        return checks + await _warnings(channel, target) if target.site is None and not target.is_join_token else checks
 
 
-async def _check_federation(channel: grpc.aio.Channel, target: Target, now: Callable[[], float]) -> list[Check]:
+async def _check_federation(channel: grpc.aio.Channel, target: Target) -> list[Check]:
     if target.looks_on:
         status = await _status(channel, target)
         return [ok("federation", f"{plain(status.federation)}; coordinator version {plain(status.software_version)}")]
     if not target.is_join_token:
         with suppress(NotAllowed):  # a certificate from an external CA may belong to a person instead of a worker
-            return await _handshake(channel, target, now)
+            return await _handshake(channel, target)
     await _health(channel, target)
     serving = ok("federation", "serving; its name and clock are visible only to workers with a certificate")
     return [serving, *([] if target.site is None else unchecked_classes(target.site))]
@@ -176,24 +172,17 @@ async def _warnings(channel: grpc.aio.Channel, target: Target) -> list[Check]:
 
 async def _status(channel: grpc.aio.Channel, target: Target) -> status_pb2.FederationStatus:
     stub = status_pb2_grpc.StatusServiceStub(channel)
-    try:
-        answer = await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=target.timeout_seconds)
-    except grpc.aio.AioRpcError as error:
-        raise _translate_error(error, target) from None
-    return answer.status
+    return (await _call(stub.GetStatus, status_pb2.GetStatusRequest(), target)).status
 
 
-async def _handshake(channel: grpc.aio.Channel, target: Target, now: Callable[[], float]) -> list[Check]:
+async def _handshake(channel: grpc.aio.Channel, target: Target) -> list[Check]:
     request = federation_pb2.HandshakeRequest(
         protocol_min=PROTOCOL_OLDEST, protocol_max=PROTOCOL, software_version=software_version(), has_adapter_muon=True
     )
     stub = federation_pb2_grpc.FederationServiceStub(channel)
-    asked_at = now()
-    try:
-        answer = await stub.Handshake(request, timeout=target.timeout_seconds)
-    except grpc.aio.AioRpcError as error:
-        raise _translate_error(error, target) from None
-    answered_at = now()
+    asked_at = time.time()
+    answer = await _call(stub.Handshake, request, target)
+    answered_at = time.time()
     model = f", base model {plain(answer.model.base_model)}" if answer.model.base_model else ""
     versions = f"protocol {answer.protocol}, coordinator version {plain(answer.software_version)}"
     checks = [ok("federation", f"{plain(answer.federation)}{model}; {versions}")]
@@ -220,21 +209,21 @@ def _allowed(site: WorkerConfig, handshake: HandshakeResult) -> Check:
 
 
 async def _health(channel: grpc.aio.Channel, target: Target) -> None:
-    try:
-        stub = health_pb2_grpc.HealthStub(channel)
-        answer = await stub.Check(health_pb2.HealthCheckRequest(), timeout=target.timeout_seconds)
-    except grpc.aio.AioRpcError as error:
-        raise _translate_error(error, target) from None
+    answer = await _call(health_pb2_grpc.HealthStub(channel).Check, health_pb2.HealthCheckRequest(), target)
     if answer.status != health_pb2.HealthCheckResponse.SERVING:
         raise OnStandby("this coordinator is not serving; another one may be the leader")
 
 
-def _translate_error(error: grpc.aio.AioRpcError, target: Target) -> RafloraError:
-    trailing = {key: value for key, value in error.trailing_metadata() or () if isinstance(value, str)}
-    details = error.details() or "no details"
-    if REASON_KEY not in trailing and error.code() is grpc.StatusCode.UNIMPLEMENTED:
-        return Unavailable(f"{target.address} is a gRPC server, but not a coordinator: {plain(details)}")
-    return error_from_status(error.code().name, details, trailing, target.address)
+async def _call(method: Callable[..., Awaitable[Answer]], request: object, target: Target) -> Answer:
+    """Make one call. Raises the RafloraError that its status stands for."""
+    try:
+        return await method(request, timeout=target.timeout_seconds)
+    except grpc.aio.AioRpcError as error:
+        trailing = {key: value for key, value in error.trailing_metadata() or () if isinstance(value, str)}
+        details = error.details() or "no details"
+        if REASON_KEY not in trailing and error.code() is grpc.StatusCode.UNIMPLEMENTED:
+            raise Unavailable(f"{target.address} is a gRPC server, but not a coordinator: {plain(details)}") from None
+        raise error_from_status(error.code().name, details, trailing, target.address) from None
 
 
 def _refused(error: RafloraError) -> Check:
@@ -350,8 +339,3 @@ def check_certificate_files(tls: Tls, now: float) -> Iterator[Check]:
         )
     if tls.key_file:
         yield from check_private("certificate files", {"the key": Path(tls.key_file)})
-
-
-def bad_token(error: BadJoinToken | ConfigError) -> Check:
-    """Return the failed check for a token that cannot be parsed."""
-    return failed("join token", str(error), "copy the whole line again, or ask the operator for a new one")

@@ -6,10 +6,10 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from importlib.metadata import PackageNotFoundError, version
 
 from raflora.cli.diagnosis.checks import Check, Verdict, failed, ok, warning
 from raflora.cli.diagnosis.machine import check_device, check_versions
+from raflora.cli.support.output import installed_version
 from raflora.common.settings import environment_without_launcher
 from raflora.common.validation import validate
 from raflora.worker.config import ModelConfig
@@ -23,14 +23,15 @@ def run_self_test(device: str) -> Iterator[Check]:
     """Yield the versions, the device check and one check for each training path. Raises ConfigError."""
     ends_at = time.monotonic() + SELF_TEST_SECONDS
     config = validate(ModelConfig, {"path": "self-test", "device": device}, "--device")
-    checks = [*check_versions("worker"), ok("system", ", ".join((platform.platform(), *map(_version_of, _LIBRARIES))))]
+    libraries = (f"{name} {number}" if (number := installed_version(name)) else f"no {name}" for name in _LIBRARIES)
+    checks = [*check_versions("worker"), ok("system", ", ".join((platform.platform(), *libraries)))]
     yield from checks
     if any(check.verdict is Verdict.FAILED for check in checks):
         return
     yield (found := check_device(config))
     if found.verdict is Verdict.FAILED:
         return
-    if _version_of("bitsandbytes").startswith("no "):
+    if not installed_version("bitsandbytes"):
         yield warning("quantization", "not tested: bitsandbytes is not installed", 'pip install "raflora[quantized]"')
     command = [sys.executable, "-P", "-m", "raflora.worker.trainer.self_test", device]
     environment = environment_without_launcher(HF_HUB_OFFLINE="1")
@@ -55,18 +56,9 @@ def checks_in(output: bytes, failure: str) -> Iterator[Check]:
             continue
         result = json.loads(line)
         running = "self-test" if "found" in result else result["name"]
-        if "found" in result:
-            yield (
-                ok(result["name"], result["found"])
-                if result["is_ok"]
-                else failed(result["name"], result["found"], _REPORT)
-            )
+        if result.get("is_ok"):
+            yield ok(result["name"], result["found"])
+        elif "found" in result:
+            yield failed(result["name"], result["found"], _REPORT)
     if failure:
         yield failed(running, f"the process {failure}", _REPORT)
-
-
-def _version_of(package: str) -> str:
-    try:
-        return f"{package} {version(package)}"
-    except PackageNotFoundError:
-        return f"no {package}"

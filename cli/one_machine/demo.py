@@ -7,7 +7,7 @@ repeats the run with rank-agnostic averaging (FlexLoRA) for comparison.
 import json
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Literal
@@ -16,11 +16,10 @@ from cyclopts import Parameter
 from cyclopts.types import NonNegativeInt, PositiveInt
 from rich.text import Text
 
-from raflora.cli.one_machine.demo_results import ExportCheck, results_of, write_results
+from raflora.cli.one_machine.demo_results import ExportCheck, write_results
 from raflora.cli.one_machine.demo_setting import DemoSetup, delete_state, prepare, write_settings
 from raflora.cli.one_machine.federation import Export, RunRecord, run_federation
-from raflora.cli.one_machine.fork_servers import start_fork_servers
-from raflora.cli.one_machine.processes import ForkServers, output_of, run_until_signal
+from raflora.cli.one_machine.processes import ForkServers, output_of, run_until_signal, start_fork_servers
 from raflora.cli.one_machine.screen import LocalScreen, accuracy_table, energies, name_of
 from raflora.cli.support.errors import ExitCode, Failed
 from raflora.cli.support.formatting import human_seconds, percent
@@ -32,14 +31,6 @@ METHOD = "raflora"
 BASELINE = "flexlora"
 CHECK_SECONDS = 180.0
 _NEEDED = ("torch", "transformers", "peft", "accelerate", "sklearn")
-
-
-@dataclass(frozen=True)
-class DemoOptions:
-    """Options that select the optional parts of the demo."""
-
-    compare: bool = True
-    keep: bool = False
 
 
 async def demo(
@@ -70,7 +61,7 @@ async def demo(
     with LocalScreen(console) as screen:
         setting = DemoSetup(out, rounds, seed)
         check = await run_until_signal(
-            run_demo(setting, DemoOptions(comparison, keep), screen),
+            run_demo(setting, screen, compare=comparison, keep=keep),
             lambda: screen.say(f"Interrupted. All child processes were stopped. Logs: {setting.folder}"),
         )
     if format == "json":
@@ -78,7 +69,7 @@ async def demo(
     return ExitCode.OK if check.agrees else ExitCode.FAILED
 
 
-async def run_demo(setting: DemoSetup, wishes: DemoOptions, screen: LocalScreen) -> ExportCheck:
+async def run_demo(setting: DemoSetup, screen: LocalScreen, *, compare: bool = True, keep: bool = False) -> ExportCheck:
     """Run the demo. Raises ConfigError, or Failed if a step fails or times out."""
     started = time.monotonic()
     screen.say(*_introduction(setting))
@@ -90,15 +81,15 @@ async def run_demo(setting: DemoSetup, wishes: DemoOptions, screen: LocalScreen)
         story = await run_federation(METHOD, files, screen, export=export, loaded=loaded)
         stories = [story]
         all_files = [files]
-        if wishes.compare:
+        if compare:
             rival_files = replace(write_settings(setting, BASELINE), worker_overrides=("home=off",))
             screen.title("Baseline: the same federation with FlexLoRA (rank-agnostic averaging)")
             stories.append(await run_federation(BASELINE, rival_files, screen, loaded=loaded))
             all_files.append(rival_files)
         check = await _check_export(setting, story, screen, loaded)
     _show_outcome(stories, check, screen)
-    write_results(results_of(setting, stories, check), setting.results)
-    if not wishes.keep:
+    write_results(setting, stories, check)
+    if not keep:
         for each in all_files:
             delete_state(each)
     _show_adapter(setting, check, screen)

@@ -4,17 +4,15 @@
 """
 
 import json
-import math
 import platform
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
-from importlib.metadata import PackageNotFoundError, version
-from pathlib import Path
 from typing import Any
 
 from raflora.cli.one_machine.demo_setting import DemoSetup
 from raflora.cli.one_machine.federation import RunRecord
+from raflora.cli.support.output import finite, installed_version
 from raflora.v1 import status_pb2
 
 _LIBRARIES = ("raflora", "torch", "transformers", "peft", "grpcio", "numpy", "scikit-learn")
@@ -36,11 +34,11 @@ class ExportCheck:
         return abs(self.reported_accuracy - self.loaded_accuracy) * self.num_examples < 0.01
 
 
-def results_of(setting: DemoSetup, stories: Sequence[RunRecord], check: ExportCheck) -> dict[str, Any]:
-    """Return all measurements as a JSON-serializable dictionary."""
-    return {
+def write_results(setting: DemoSetup, stories: Sequence[RunRecord], check: ExportCheck) -> None:
+    """Write all measurements as indented JSON."""
+    results = {
         "made": datetime.now(UTC).isoformat(timespec="seconds"),
-        "versions": {"python": platform.python_version(), **_versions()},
+        "versions": {"python": platform.python_version(), **{name: installed_version(name) for name in _LIBRARIES}},
         "rounds": setting.rounds,
         "seed": setting.seed,
         "sites": [asdict(site) for site in setting.sites],
@@ -48,11 +46,7 @@ def results_of(setting: DemoSetup, stories: Sequence[RunRecord], check: ExportCh
         "check": {**asdict(check), "agrees": check.agrees},
         "federations": [_federation(story) for story in stories],
     }
-
-
-def write_results(results: dict[str, Any], path: Path) -> None:
-    """Write the results as indented JSON."""
-    path.write_text(json.dumps(results, indent=1, allow_nan=False) + "\n", encoding="utf-8")
+    setting.results.write_text(json.dumps(results, indent=1, allow_nan=False) + "\n", encoding="utf-8")
 
 
 def _federation(story: RunRecord) -> dict[str, Any]:
@@ -79,18 +73,14 @@ def _federation(story: RunRecord) -> dict[str, Any]:
     }
 
 
-def _known(value: float) -> float | None:
-    return None if math.isnan(value) else value
-
-
 def _round(summary: status_pb2.RoundSummary) -> dict[str, Any]:
     return {
         "round": summary.round,
         "updates": len(summary.contributions),
-        "accuracy": _known(summary.accuracy),
+        "accuracy": finite(summary.accuracy),
         "accuracies": {e.client_id: e.metrics["accuracy"] for e in summary.evaluations},
-        "eval_loss": _known(summary.eval_loss),
-        "train_loss": _known(summary.train_loss),
+        "eval_loss": finite(summary.eval_loss),
+        "train_loss": finite(summary.train_loss),
         "learning_rate": summary.learning_rate,
         "partitions": [
             {"low": p.low, "high": p.high, "energy_share": p.energy_share, "contributors": p.contributors}
@@ -107,13 +97,3 @@ def _round(summary: status_pb2.RoundSummary) -> dict[str, Any]:
         "evaluation_seconds": round(summary.evaluation_seconds, 3),
         "adapter_digest": summary.adapter_digest,
     }
-
-
-def _versions() -> dict[str, str]:
-    found = {}
-    for name in _LIBRARIES:
-        try:
-            found[name] = version(name)
-        except PackageNotFoundError:
-            found[name] = ""
-    return found

@@ -13,8 +13,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
-from raflora.cli.one_machine.fork_servers import start_fork_servers
-from raflora.cli.one_machine.processes import Child, Children, ForkServers, output_of, stop_children, wait_for
+from raflora.cli.one_machine.processes import (
+    Child,
+    Children,
+    ForkServers,
+    output_of,
+    start_fork_servers,
+    stop_children,
+    wait_for,
+)
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import Failed
 from raflora.common.errors import Unavailable

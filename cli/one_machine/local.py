@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -32,14 +31,6 @@ from raflora.worker.agent.personalization.messages import reason_in
 from raflora.worker.config import WorkerConfig
 
 _SHOWN_METRICS = 4  # metric columns that fit next to site and rank
-
-
-@dataclass(frozen=True)
-class OutputPaths:
-    """The output folders of a local federation."""
-
-    logs: Path
-    adapter: Path | None
 
 
 async def local(
@@ -76,16 +67,24 @@ async def local(
     if not workers:
         raise ConfigError(f"no workers: pass one worker.toml per site after {federation}")
     script_overrides = () if script is None else (f"trainer.script={json.dumps(str(script))}",)
-    names, training, base_model = _names(workers, script_overrides)
+    sites = [settings_of(WorkerConfig, file, overrides=script_overrides) for file in workers]
+    names = _files_by_name(sites, workers)
+    training = [names[site.name] for site in sites if not site.evaluator]
     if len(training) < config.rounds.min_clients:
         raise ConfigError(
             f"found {len(training)} training workers, but rounds.min_clients is {config.rounds.min_clients}"
         )
-    files = _files(logs, federation, names, config.model.task, set_)
-    places = OutputPaths(logs, export_to)
-    sites = [settings_of(WorkerConfig, file, overrides=script_overrides) for file in workers]
-    states = {site.name: site.state_dir for site in sites if personalizes(site)}
-    files = replace(files, worker_overrides=(*script_overrides, *_shared_machine_overrides(sites)), states=states)
+    logs.mkdir(parents=True, exist_ok=True)
+    files = Files(
+        logs,
+        federation,
+        names,
+        coordinator_overrides=(*set_, "server.listen=127.0.0.1:0", "log_format=json"),
+        worker_overrides=(*script_overrides, *_shared_machine_overrides(sites)),
+        tasks=(config.model.task,),
+        states={site.name: site.state_dir for site in sites if personalizes(site)},
+    )
+    base_model = next((site.model.path for site in sites if site.model.path), "")
     export = None if export_to is None else Export(export_to, base_model, training[0])
     with LocalScreen(stdout_console() if format == "table" else stderr_console(), logs) as screen:
         passes = passes_of(config)
@@ -101,7 +100,7 @@ async def local(
             screen.say("", f"No evaluation succeeded, so the adapter's quality is unknown. See {logs}/*.log")
         _show_adapter(story, export_to, screen)
     if format == "json":
-        print(json.dumps(as_json(config.name, story, places), indent=2, allow_nan=False))
+        print(json.dumps(as_json(config.name, story, logs, export_to), indent=2, allow_nan=False))
     return ExitCode.OK
 
 
@@ -117,32 +116,18 @@ def _show_adapter(story: RunRecord, folder: Path | None, screen: LocalScreen) ->
     screen.say("", f"For another rank, a merged model or vLLM: raflora export --from {folder} --help")
 
 
-def _files(logs: Path, federation: Path, workers: Mapping[str, Path], task: str, overrides: Sequence[str]) -> Files:
-    logs.mkdir(parents=True, exist_ok=True)
-    return Files(logs, federation, workers, (*overrides, "server.listen=127.0.0.1:0", "log_format=json"), (task,))
-
-
-def _names(files: Sequence[Path], overrides: Sequence[str]) -> tuple[Mapping[str, Path], Sequence[Path], str]:
-    """Return the workers' files by name, the files of the training workers, and the first worker's base model.
-
-    Raises ConfigError unless all names and state folders are distinct.
-    """
+def _files_by_name(sites: Sequence[WorkerConfig], files: Sequence[Path]) -> Mapping[str, Path]:
+    """Return the workers' files by name. Raises ConfigError unless all names and state folders are distinct."""
     named: dict[str, Path] = {}
     states: dict[Path, Path] = {}
-    training = []
-    base_model = ""
-    for file in files:
-        config = settings_of(WorkerConfig, file, overrides=overrides)
+    for config, file in zip(sites, files, strict=True):
         if not config.name:
             raise ConfigError(f"{file}: a name is required, because all workers run on one machine")
         other = named.get(config.name) or states.get(config.state_dir.absolute())
         if other is not None:
             raise ConfigError(f"{file}: has the same name or state_dir as {other}; both must be unique per worker")
         named[config.name] = states[config.state_dir.absolute()] = file
-        if not config.evaluator:
-            training.append(file)
-        base_model = base_model or config.model.path
-    return named, training, base_model
+    return named
 
 
 def _shared_machine_overrides(sites: Sequence[WorkerConfig]) -> tuple[str, ...]:
@@ -234,7 +219,7 @@ def metrics_table(summary: status_pb2.RoundSummary) -> Table:
     return table
 
 
-def as_json(federation: str, story: RunRecord, places: OutputPaths) -> dict[str, Any]:
+def as_json(federation: str, story: RunRecord, logs: Path, adapter: Path | None) -> dict[str, Any]:
     """Return the last round's metrics and energies for JSON output, even if an earlier run trained that round."""
     last = story.last_round
     return {
@@ -262,8 +247,8 @@ def as_json(federation: str, story: RunRecord, places: OutputPaths) -> dict[str,
             for p in last.partitions
         ],
         "gains": {site: gain.as_json() for site, gain in sorted(story.gains.items())},
-        "logs": str(places.logs),
-        "adapter": None if places.adapter is None else str(places.adapter),
+        "logs": str(logs),
+        "adapter": None if adapter is None else str(adapter),
     }
 
 

@@ -1,7 +1,6 @@
 """`raflora probe`: profile training on this machine and propose a rank. It does not read the site's data."""
 
 import json
-from contextlib import suppress
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
@@ -282,8 +281,7 @@ def _save_probe(
 ) -> Probe | None:
     """Write probe.json and return its content. If nothing was measured, delete any earlier file and return None."""
     if answer.machine is None:
-        with suppress(FileNotFoundError):
-            (settings.state_dir / FILE_NAME).unlink()
+        (settings.state_dir / FILE_NAME).unlink(missing_ok=True)
         return None
     found = Probe(
         base_model_digest=answer.machine.base_model_digest,

@@ -4,6 +4,7 @@ Only --merged and --with-base need torch, and observer access to the coordinator
 """
 
 import json
+import shutil
 import sys
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -66,6 +67,7 @@ from raflora.worker.adapter_files.layer_names import published_name, renamed
 from raflora.worker.adapter_files.model_record import write_origin
 from raflora.worker.adapter_files.peft_format import WEIGHTS_FILE, public_name, read_peft_folder, write_peft_folder
 from raflora.worker.config import ModelConfig
+from raflora.worker.trainer.quiet import silence_libraries
 
 if TYPE_CHECKING:
     from raflora.cli.results.llama_cpp.export import GgufExport
@@ -362,8 +364,6 @@ def _checkpoint_of(origin: Origin, form: ExportOptions, base: BaseModelOptions) 
     name = base.model or origin.base_model
     if not form.merged:
         return local_copy(name, base.revision)
-    from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
-
     silence_libraries()  # must run before the next import loads them
     from raflora.worker.trainer.model.base_model import resolve_folder  # noqa: PLC0415 - torch is slow and optional
 
@@ -392,8 +392,6 @@ def _pinned(origin: Origin, checkpoint: str) -> tuple[Origin, list[str]]:
     base = Path(checkpoint)
     if not (task_spec(origin.task).is_language_model and base.is_dir() and find_spec("torch") and find_spec("peft")):
         return origin, []
-    from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
-
     silence_libraries()  # must run before the next import loads them
     from raflora.worker.prediction.pinning import pinned, tokenizer_warnings  # noqa: PLC0415 - needs torch
 
@@ -444,8 +442,6 @@ def _name_of(model: str, origin: Origin) -> str:
 
 def _merge(peft: Path, into: Path, origin: Origin, base: BaseModelOptions) -> str:
     """Merge the adapter into the base model, delete the adapter's folder, and return the merged model's dtype."""
-    from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
-
     silence_libraries()  # must run before the next import loads them
     from raflora.worker.trainer.model.merge import MergeRequest, merge  # noqa: PLC0415 - torch is slow and optional
 
@@ -466,9 +462,7 @@ def _merge(peft: Path, into: Path, origin: Origin, base: BaseModelOptions) -> st
         written = merge(request, into)
     except AdapterMismatch as error:
         raise Failed(str(error)) from None
-    for path in peft.iterdir():
-        path.unlink()
-    peft.rmdir()
+    shutil.rmtree(peft)
     write_into_merged(into, origin)
     return written
 
@@ -500,7 +494,6 @@ def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOpt
             load, tuple(serve_merged_lines(str(folder), origin, details.dtype)), (*unknown, *unknown_request(origin))
         )
     server = Server(plain(here.base_model), details.written_rank, tuple(origin.answer_ends.values()), origin.asked)
-    server = replace(server, variables=origin.template_variables)
-    server = replace(server, has_chat_template=bool(origin.chat_template))
+    server = replace(server, variables=origin.template_variables, has_chat_template=bool(origin.chat_template))
     warnings = (*unknown, *warnings_for(origin), *unknown_request(origin))
     return Usage(load, tuple(serve_lines(folder.name, str(folder), server)), warnings)

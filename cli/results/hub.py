@@ -1,5 +1,6 @@
 """Upload of an export to the Hugging Face Hub with the user's login. Only files written by the export are sent."""
 
+import glob
 import re
 from collections.abc import Sequence
 from importlib.util import find_spec
@@ -52,7 +53,7 @@ def push(folder: Path, files: Sequence[str], repository: str, *, private: bool) 
         api.upload_folder(
             repo_id=repository,
             folder_path=folder,
-            allow_patterns=[_escape_glob(name) for name in files],
+            allow_patterns=[glob.escape(name) for name in files],
             commit_message="raflora export",
         )
     except expected as error:
@@ -66,7 +67,3 @@ def _not_pushed(folder: Path, repository: str, error: Exception, *, private: boo
         f"--push-to {repository}: the upload failed: {reason}; the local folder is complete, so you can retry with "
         f"`hf upload {repository} {folder}{' --private' * private}`"
     )
-
-
-def _escape_glob(name: str) -> str:
-    return re.sub(r"([*?\[])", r"[\1]", name)

@@ -15,6 +15,7 @@ from raflora.common.errors import RafloraError
 from raflora.common.tasks import CUSTOM, task_spec
 from raflora.worker.adapter_files.layer_names import are_multimodal, loaded_name, published_name
 from raflora.worker.config import ModelConfig
+from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import ModelOrder
 
 
@@ -78,8 +79,6 @@ def _missing(layers: Collection[str], stored: Collection[str]) -> tuple[str, ...
 
 def _exist_once_loaded(layers: Sequence[str], origin: Origin, checkpoint: str) -> bool:
     """Return whether transformers, which renames the layers of families such as ViT, builds all of these."""
-    from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
-
     silence_libraries()  # must run before the next import loads them
     from raflora.worker.trainer.model.shapes import shapes_of  # noqa: PLC0415 - torch is slow to import
 

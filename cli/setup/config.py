@@ -7,7 +7,6 @@ docs/reference/configuration.md.
 import json
 import types
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 from types import MappingProxyType
@@ -23,6 +22,7 @@ from raflora.common.settings import ENVIRONMENT_PREFIX, Section
 _WORDS_OF_TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", Path: "path"}
 _LONG = 10_000  # integers from this size up are printed with digit separators
 _FEW_KEYS = 3  # a table in a list with at most this many keys is described inside its cell
+_TABLE_HEAD = "| Key | Type | Default | Description |\n|---|---|---|---|"
 _SIGNS_OF_BOUNDS = {"ge": ">=", "gt": ">", "le": "<=", "lt": "<"}
 OVERRIDES = (
     "Each key can also be set with `--set section.key=value`, which takes precedence, or with the environment\n"
@@ -31,14 +31,6 @@ OVERRIDES = (
 SectionLinks: TypeAlias = Mapping[type[Section], str]  # section -> Markdown reference to where its keys are documented
 ShowsAll: TypeAlias = Annotated[bool, Parameter(name="--all", help="Print every setting, not only the everyday ones.")]
 app = App(name="config", help="Print the settings reference of the coordinator or worker.")
-
-
-@dataclass(frozen=True)
-class _Row:
-    key: str
-    kind: str
-    default: str
-    description: str
 
 
 def reference(model: type[Section]) -> str:
@@ -79,7 +71,8 @@ def _tables(model: type[Section], told: SectionLinks, path: tuple[str, ...]) -> 
         if name in elsewhere:
             continue
         if section is None:
-            rows.append(_Row(name, _kind(field), _default(field), _sentence(field.description)))
+            cells = (cell.replace("|", "\\|") for cell in (_kind(field), _default(field), _sentence(field.description)))
+            rows.append(f"| `{name}` | {' | '.join(cells)} |")
         else:
             inner.append((name, section))
         listed = _listed_section_in(field.annotation)
@@ -88,28 +81,21 @@ def _tables(model: type[Section], told: SectionLinks, path: tuple[str, ...]) -> 
     dotted = ".".join(part.strip("[]") for part in path)
     header = f"[[{dotted}]]" if path and path[-1].startswith("[") else f"[{dotted}]"
     title = f"### `{header}`" if path else "### Top level"
+    table = "\n".join([_TABLE_HEAD, *rows]) if rows else ""
     yield "\n\n".join(
-        part for part in (title, _sentence(model.__doc__), _table(rows), _cross_reference(elsewhere, rows)) if part
+        part for part in (title, _sentence(model.__doc__), table, _cross_reference(elsewhere, rows)) if part
     )
     for name, section in inner:
         yield from _tables(section, told, (*path, name))
 
 
-def _cross_reference(elsewhere: Mapping[str, str], rows: list[_Row]) -> str:
+def _cross_reference(elsewhere: Mapping[str, str], rows: list[str]) -> str:
     """Return the cross-reference for keys that are documented elsewhere."""
     if not elsewhere:
         return ""
     where = next(iter(elsewhere.values()))
     names = ", ".join(f"`{name}`" for name in elsewhere)
     return f"Also accepts these keys of {where}: {names}." if rows else f"The same keys as in {where}."
-
-
-def _table(rows: list[_Row]) -> str:
-    if not rows:
-        return ""
-    lines = ["| Key | Type | Default | Description |", "|---|---|---|---|"]
-    lines += [f"| `{r.key}` | {_cell(r.kind)} | {_cell(r.default)} | {_cell(r.description)} |" for r in rows]
-    return "\n".join(lines)
 
 
 def _section_in(annotation: Any) -> type[Section] | None:
@@ -181,17 +167,11 @@ def _default(field: FieldInfo) -> str:
     value = field.get_default(call_default_factory=True)
     if value is None or value is PydanticUndefined:
         return "unset"
-    if isinstance(value, Path):
-        value = str(value)
     return f"`{json.dumps(value, default=str)}`"
 
 
 def _sentence(text: str | None) -> str:
     return " ".join((text or "").split())
-
-
-def _cell(text: str) -> str:
-    return text.replace("|", "\\|")
 
 
 @app.command

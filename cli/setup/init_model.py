@@ -222,7 +222,7 @@ def _wide_layers(model: str, order: ModelOrder, about: ModelMetadata) -> Adapted
         ) from None
     modules = shapes.spec.modules
     widths = {each.name: min(each.in_features, each.out_features) for each in modules}
-    per_rank = sum(each.in_features + each.out_features for each in modules)
+    per_rank = shapes.spec.per_rank
     return replace(layers_by_width(widths, about.narrowest), per_rank=per_rank, expert_share=shapes.expert_share)
 
 
@@ -233,14 +233,14 @@ def _target_lines(layers: AdaptedLayers, task: str, given: tuple[str, ...]) -> l
     if given:
         return [f"target_modules = {_toml_value(given)}"]
     if task == IMAGE_TEXT:
-        line = f"target_modules = {_toml_value(layers.targets)}  # the vision tower stays frozen"
-        return [line] if layers.is_checked else [line, _UNCHECKED]
-    if are_multimodal(layers.targets):
-        line = f"target_modules = {_toml_value(layers.targets)}  {_WITHOUT_TOWER}"
-        return [line] if layers.is_checked else [line, _UNCHECKED]
-    if layers.targets != ALL_LINEAR:
+        comment = "# the vision tower stays frozen"
+    elif are_multimodal(layers.targets):
+        comment = _WITHOUT_TOWER
+    elif layers.targets == ALL_LINEAR:
+        comment = " # all linear layers of the base model; fewer layers train faster"
+    else:
         return [f"target_modules = {_toml_value(layers.targets)}  # without narrow layers, which would limit the rank"]
-    line = 'target_modules = ["all-linear"]   # all linear layers of the base model; fewer layers train faster'
+    line = f"target_modules = {_toml_value(layers.targets)}  {comment}"
     return [line] if layers.is_checked else [line, _UNCHECKED]
 
 

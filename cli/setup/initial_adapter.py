@@ -1,6 +1,5 @@
 """The adapter of a warm start: reads a PEFT folder, and derives the settings that `raflora init` writes for it."""
 
-import hashlib
 import json
 import re
 import tomllib
@@ -18,6 +17,7 @@ from raflora.cli.setup.model_files import MetadataUnavailable, read_metadata
 from raflora.cli.support.output import load_libraries
 from raflora.common.errors import AdapterMismatch, ConfigError, NotFinite, RafloraError
 from raflora.common.lora.adapter import AdapterSpec, MixedRankAdapter, ModuleShape, TensorShape
+from raflora.common.system.digests import digest_of_file
 from raflora.common.tasks import task_spec
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.global_adapter.warm_start import GivenAdapter, check_base_name, warm_adapter
@@ -69,8 +69,7 @@ def read_folder(folder: Path) -> AdapterFolder:
         raise ConfigError(message) from None
     except (AttributeError, TypeError, ValueError, re.error) as error:
         raise ConfigError(f"{folder / CONFIG_FILE}: not a valid LoraConfig: {error}") from None
-    with (folder / WEIGHTS_FILE).open("rb") as file:
-        digest = hashlib.file_digest(file, "sha256").hexdigest()
+    digest = digest_of_file(folder / WEIGHTS_FILE)
     # PEFT saves the frozen weight of an adapted output layer next to its factors.
     tensors = {name: tensor for name, tensor in peft.factors.tensors.items() if ".base_layer." not in name}
     given = GivenAdapter(str(folder), MixedRankAdapter(peft.factors.modules, tensors), digest, peft.base_model)

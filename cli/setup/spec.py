@@ -9,6 +9,7 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from raflora.cli.support.errors import Failed
+from raflora.cli.support.formatting import split_labels
 from raflora.cli.support.output import check_replaceable
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.lora.adapter import AdapterSpec
@@ -50,15 +51,7 @@ def spec(
     from raflora.worker.trainer.model.adapter import describe_model  # noqa: PLC0415 - torch is optional and slow to import
     from raflora.worker.trainer.model.shapes import shapes_of  # noqa: PLC0415 - also imports torch
 
-    order = ModelOrder(
-        task=task,
-        # A single value is split at commas, as in `raflora init`. No head has only one class.
-        labels=tuple(filter(None, map(str.strip, labels[0].split(",")))) if len(labels) == 1 else labels,
-        target_modules=target_modules,
-        modules_to_save=modules_to_save,
-        lora_rank=1,
-        seed=_SEED,
-    )
+    order = ModelOrder(task, split_labels(labels), target_modules, modules_to_save, lora_rank=1, seed=_SEED)
     config = ModelConfig(path=model, revision=revision, device="cpu", offline=offline)
     try:
         described, digest = describe_model(config, order)

@@ -69,3 +69,8 @@ def named(names: Sequence[str], most: int = 3) -> str:
     """List the first `most` names: ("a", "b", "c", "d") -> "a, b, c and 1 more"."""
     more = f" and {len(names) - most} more" if len(names) > most else ""
     return ", ".join(map(plain, names[:most])) + more
+
+
+def split_labels(given: tuple[str, ...]) -> tuple[str, ...]:
+    """Split a single value of --labels at its commas, as `raflora init` does. No head has only one class."""
+    return tuple(filter(None, map(str.strip, given[0].split(",")))) if len(given) == 1 else given

@@ -3,6 +3,7 @@
 import json
 import math
 import sys
+from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -121,3 +122,11 @@ def load_libraries(purpose: str) -> None:
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415 - torch is slow and optional
 
     silence_libraries()
+
+
+def installed_version(package: str) -> str:
+    """Return a package's version, or "" if it is not installed."""
+    try:
+        return version(package)
+    except PackageNotFoundError:
+        return ""

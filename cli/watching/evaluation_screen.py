@@ -10,7 +10,8 @@ from rich.text import Text
 
 from raflora.cli.support.formatting import NOTHING, counted, decimals, percent, plain
 from raflora.cli.support.output import open_table
-from raflora.common.telemetry.metric_names import LOSS, SCORES, SHARES
+from raflora.cli.watching.summary import score_name
+from raflora.common.telemetry.metric_names import LOSS, SHARES
 from raflora.v1 import status_pb2
 
 _MOST_LEVELS = 8  # ranks shown on one line
@@ -18,7 +19,7 @@ _MOST_LEVELS = 8  # ranks shown on one line
 
 def headline(summary: status_pb2.RoundSummary) -> tuple[str, str]:
     """Return the name and formatted value of the clients' main score, such as accuracy. The value is "-" if absent."""
-    name = _score_name(summary.federated_metrics) or "accuracy"
+    name = score_name(summary.federated_metrics) or "accuracy"
     return name, value_of(summary.federated_metrics, name)
 
 
@@ -100,8 +101,7 @@ def evaluations_table(summaries: Iterable[status_pb2.RoundSummary]) -> Table | N
 
 def _common_name(levels: Sequence[status_pb2.RankLevelSummary]) -> str:
     """Return the metric for comparing ranks: a score such as accuracy if one was measured, otherwise the loss."""
-    measured = {name for level in levels for name in level.metrics}
-    return next((name for name in SCORES if name in measured), LOSS)
+    return score_name({name for level in levels for name in level.metrics}) or LOSS
 
 
 def _levels(levels: Sequence[status_pb2.RankLevelSummary], name: str) -> str:
@@ -111,9 +111,5 @@ def _levels(levels: Sequence[status_pb2.RankLevelSummary], name: str) -> str:
 
 def _format_metrics(metrics: Mapping[str, float]) -> str:
     """Format the main score and the loss, or up to two other metrics if both are missing."""
-    names = [name for name in (_score_name(metrics), LOSS) if name in metrics] or sorted(metrics)[:2]
+    names = [name for name in (score_name(metrics), LOSS) if name in metrics] or sorted(metrics)[:2]
     return ", ".join(f"{plain(name)} {value_of(metrics, name)}" for name in names)
-
-
-def _score_name(metrics: Mapping[str, float]) -> str:
-    return next((name for name in SCORES if name in metrics), "")

@@ -170,7 +170,7 @@ def energy_bars(partitions: Partitions, width: int = BAR_WIDTH, *, rounds: int =
         *(
             Text.assemble(
                 f"{name:>{longest}}  ",
-                (energy_bar(partition.energy_share, width), _color(partition)),
+                (energy_bar(partition.energy_share, width), "green" if partition.contributors else "yellow"),
                 f"  {percent(partition.energy_share):>7}  {_owners(partition, rounds)}",
             )
             for name, partition in zip(names, partitions, strict=True)
@@ -426,7 +426,3 @@ def _owners(partition: status_pb2.RankPartition, rounds: int) -> str:
     if 0 < rounds <= partition.rounds_uncovered:
         return "never trained"
     return f"no clients for {counted(partition.rounds_uncovered, 'round')}"
-
-
-def _color(partition: status_pb2.RankPartition) -> str:
-    return "green" if partition.contributors else "yellow"

@@ -2,9 +2,11 @@
 
 import re
 import shlex
+from collections.abc import Container
 from copy import deepcopy
 from pathlib import Path
 
+from raflora.common.telemetry.metric_names import SCORES
 from raflora.v1 import status_pb2 as pb
 
 QUALITY = "How good is it?"
@@ -58,3 +60,8 @@ def describe_change(change: pb.TrainingChange) -> str:
     """Describe a change of settings or a rollback, with the round after which it was made."""
     kind = "Rollback" if change.HasField("to_round") else "Change"
     return f"{kind} after round {change.after_round}: {change.sentence}"
+
+
+def score_name(metrics: Container[str]) -> str:
+    """Return the name of the main score among the metrics, such as accuracy, or "" if there is none."""
+    return next((name for name in SCORES if name in metrics), "")

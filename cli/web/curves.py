@@ -8,7 +8,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from raflora.common.telemetry.metric_names import CHANCE, HIGH, LOSS, LOW, SCORES
+from raflora.cli.watching.summary import score_name
+from raflora.common.telemetry.metric_names import CHANCE, HIGH, LOSS, LOW
 from raflora.v1 import status_pb2 as pb
 
 MAX_LINES = 8  # sites or ranks per chart
@@ -26,7 +27,7 @@ def curve_point(summary: pb.RoundSummary) -> dict[str, Any]:
         **(noised if LOW in federated else {}),
         "round": summary.round,
         "attempts": summary.attempts,
-        "measure": next((name for name in SCORES if name in federated or name in central), ""),
+        "measure": score_name({*federated, *central}),
         "score": _share(federated),
         "loss": _number(federated, LOSS),
         "train_loss": json_number(summary.train_loss) if summary.contributions else None,
@@ -57,7 +58,7 @@ def curve_point(summary: pb.RoundSummary) -> dict[str, Any]:
 
 def scores_in(metrics: Mapping[str, float]) -> tuple[str, float | None, float | None]:
     """Return the name of an evaluation's score (empty if it has none), the score and the loss."""
-    return next((name for name in SCORES if name in metrics), ""), _share(metrics), _number(metrics, LOSS)
+    return score_name(metrics), _share(metrics), _number(metrics, LOSS)
 
 
 def json_number(value: float) -> float | None:
@@ -77,7 +78,7 @@ def _by_site(measured: Sequence[pb.EvaluationSummary]) -> list[Scores]:
     if len(measured) <= MAX_LINES:
         by_name = sorted(measured, key=lambda one: one.client_id)
         return [(one.client_id, _share(one.metrics), _number(one.metrics, LOSS)) for one in by_name]
-    name = next((name for name in SCORES if name in measured[0].metrics), "")
+    name = score_name(measured[0].metrics)
     shares = sorted(one.metrics[name] for one in measured if name in one.metrics)
     losses = sorted(one.metrics[LOSS] for one in measured if LOSS in one.metrics)
     quantiles = {"lowest": 0.0, "middle": 0.5, "highest": 1.0}
@@ -89,7 +90,7 @@ def _at(ascending: Sequence[float], quantile: float) -> float | None:
 
 
 def _share(metrics: Mapping[str, float]) -> float | None:
-    return next((json_number(metrics[name]) for name in SCORES if name in metrics), None)
+    return _number(metrics, score_name(metrics))
 
 
 def _number(metrics: Mapping[str, float], name: str) -> float | None:

@@ -44,14 +44,14 @@ class Total:
         if number > self.last_round:
             self.first_round = self.first_round or number
             self.last_round = number
-            self.updates = self.updates + 1
-            self.bytes = self.bytes + size_bytes
+            self.updates += 1
+            self.bytes += size_bytes
 
     def count_evaluation(self, number: int, metrics: Mapping[str, float] | None = None) -> None:
         """Count an evaluation from round `number`, unless that round has already been counted."""
         if number > self.last_evaluation:
             self.last_evaluation = number
-            self.evaluations = self.evaluations + 1
+            self.evaluations += 1
             self.measure, self.score, self.loss = scores_in(metrics or {})
 
 
@@ -120,10 +120,7 @@ class History:
             self._total(measured.client_id).count_evaluation(summary.round, measured.metrics)
 
     def _total(self, client_id: str) -> Total:
-        total = self._totals.get(client_id)
-        if total is None:
-            total = self._totals[client_id] = Total(len(self._totals))
-        return total
+        return self._totals.setdefault(client_id, Total(len(self._totals)))
 
     def _parts_in(self, summary: pb.RoundSummary) -> Iterator[tuple[int, int, bytes | None, bytes | None]]:
         measured = {one.client_id: one.SerializeToString() for one in summary.evaluations}

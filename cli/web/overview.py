@@ -40,7 +40,7 @@ def build_overview(status: pb.FederationStatus) -> dict[str, Any]:
         "task": status.task,
         "method": status.method,
         "global_rank": status.global_rank,
-        "held_rank": _held_rank(status.held_rank),
+        "held_rank": {"rank": held.rank, "sentence": held.sentence} if (held := status.held_rank).rank else None,
         "manifest_digest": status.manifest_digest,
         "adapter_digest": status.adapter_digest,
         "version": status.software_version,
@@ -150,10 +150,6 @@ def _score(score: pb.MainScore) -> dict[str, Any]:
         "has_too_few": score.has_too_few,
         "findings": list(score.findings),
     }
-
-
-def _held_rank(held: pb.HeldRank) -> dict[str, Any] | None:
-    return {"rank": held.rank, "sentence": held.sentence} if held.rank else None
 
 
 def _discarded_spans(status: pb.FederationStatus) -> list[tuple[int, int]]:

@@ -5,7 +5,7 @@ import os
 import socket
 import ssl
 import sys
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, astuple, dataclass, replace
 from pathlib import Path
 
 from cyclopts import Parameter
@@ -96,7 +96,7 @@ def settings_for(page: DashboardOptions, connection: Connection) -> Settings:
         certificate=str(page.page_certificate or ""),
         key=str(page.page_key or ""),
         coordinator=connection.address,
-        files=None if tls is None else [_text(tls.ca_file), _text(tls.certificate_file), _text(tls.key_file)],
+        files=None if tls is None else [str(path) if path else None for path in astuple(tls)],
     )
 
 
@@ -113,10 +113,6 @@ def _url_of(host: str, port: int, *, has_tls: bool) -> str:
     if host not in _ANYWHERE or not port:
         return ""
     return f"{'https' if has_tls else 'http'}://{socket.gethostname()}:{port}"
-
-
-def _text(path: Path | None) -> str | None:
-    return str(path) if path else None
 
 
 def _issued_by(folder: Path, host: str) -> str:

@@ -14,7 +14,7 @@ from rich.console import Console
 
 from benchmarks import collapse_picture
 from raflora.cli.main import main
-from raflora.cli.one_machine.demo import DemoOptions, run_demo
+from raflora.cli.one_machine.demo import run_demo
 from raflora.cli.one_machine.demo_results import ExportCheck
 from raflora.cli.one_machine.demo_setting import MARKER, DemoSetup, DemoSite, prepare, write_settings
 from raflora.cli.one_machine.federation import run_federation
@@ -59,7 +59,7 @@ async def test_two_federations_end_with_a_folder_that_peft_loads(tmp_path: Path)
     setting = DemoSetup(tmp_path / "demo", rounds=2, seed=0, sites=(DemoSite("site-a", 2), DemoSite("site-b", 4)))
     shown = StringIO()
     with screen_into(shown) as screen:
-        check = await run_demo(setting, DemoOptions(), screen)
+        check = await run_demo(setting, screen)
     assert check.agrees
     results = json.loads(setting.results.read_text(encoding="utf-8"))
     assert [federation["method"] for federation in results["federations"]] == ["raflora", "flexlora"]

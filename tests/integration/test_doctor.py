@@ -51,7 +51,7 @@ async def federation(folder: Path, identities: Identities, **identity: Any) -> A
 async def way(address: str, tls: Tls | Pem | None, **how: Any) -> dict[str, Check]:
     return {
         check.name: check
-        async for check in check_connection(Target(address, tls, how.pop("seconds", LONG_SECONDS), **how))
+        for check in await check_connection(Target(address, tls, how.pop("seconds", LONG_SECONDS), **how))
     }
 
 

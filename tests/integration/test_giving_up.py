@@ -60,7 +60,7 @@ async def test_the_status_names_a_worker_that_failed_to_join_until_it_joins(site
         status = await observer.see()
         assert status.warnings == [f"a worker could not join: client 'ada': data_error: {LOG}"]
         assert status.explanation.endswith("; not taking part: ada")
-        checks = [check async for check in check_connection(Target(address, None, timeout_seconds=20))]
+        checks = await check_connection(Target(address, None, timeout_seconds=20))
         advice = "Check the log at that site. `raflora doctor` there also detects most causes."
         assert warning_check("status", status.warnings[0], advice) in checks
         async with clients_of(address, {"ada": 2}):

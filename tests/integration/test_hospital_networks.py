@@ -64,7 +64,7 @@ class Coordinator:
 
     async def checks(self) -> list[Check]:
         target = Target(self.address, pem_of(parse_join_token(self.token)), 30.0, is_join_token=True)
-        return [check async for check in check_connection(target)]
+        return await check_connection(target)
 
     async def handshake(self) -> str:
         client = CoordinatorClient(
@@ -153,8 +153,8 @@ async def test_a_stopped_proxy_and_a_stopped_coordinator_are_told_apart(monkeypa
     target = Target(f"{HOST}:{(port := free_port())}", None, 30.0)
     with squid(port) as proxy:
         monkeypatch.setenv("HTTPS_PROXY", proxy.url())
-        *_, no_coordinator = [check async for check in check_connection(target)]
-    *_, no_proxy = [check async for check in check_connection(target)]
+        *_, no_coordinator = await check_connection(target)
+    *_, no_proxy = await check_connection(target)
     assert no_coordinator.found.endswith(f"does not connect to {target.address} (HTTP 503)")
     assert no_proxy.found.endswith("(from HTTPS_PROXY) cannot be reached: Connection refused")
 

@@ -55,7 +55,7 @@ async def test_loopback_connections_bypass_the_proxy(
 
 
 async def test_a_proxy_that_rejects_the_connection_is_named_with_a_workaround(proxy: Proxy) -> None:
-    checks = [check async for check in check_connection(Target("coordinator.example:7070", None, 10.0))]
+    checks = await check_connection(Target("coordinator.example:7070", None, 10.0))
     assert proxy.asked[0].startswith("CONNECT coordinator.example:7070 ")
     assert "(from https_proxy) forbids connections to coordinator.example:7070 (HTTP 403)" in checks[-1].found
     assert "if coordinator.example needs no proxy, add it to no_proxy" in checks[-1].advice
@@ -72,7 +72,7 @@ async def test_a_proxy_that_rejects_the_connection_is_named_with_a_workaround(pr
 )
 async def test_other_answers_of_a_proxy_are_explained(proxy: Proxy, response: bytes, found: str) -> None:
     proxy.response = response
-    checks = [check async for check in check_connection(Target("coordinator.example:443", None, 30.0))]
+    checks = await check_connection(Target("coordinator.example:443", None, 30.0))
     assert (checks[-1].name, checks[-1].verdict) == ("proxy", "failed")
     assert found in checks[-1].found
 
@@ -81,7 +81,7 @@ async def test_other_answers_of_a_proxy_are_explained(proxy: Proxy, response: by
 async def test_doctor_warns_of_a_proxy_that_cannot_be_used(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     clear_proxy_variables(monkeypatch)
     monkeypatch.setenv("HTTPS_PROXY", url)
-    first, _ = [check async for check in check_connection(Target("without-a-port", None, 30.0))]
+    first, _ = await check_connection(Target("without-a-port", None, 30.0))
     assert (first.verdict, first.found) == ("warning", "HTTPS_PROXY is ignored, because it is not an HTTP proxy")
 
 
@@ -118,7 +118,7 @@ async def test_the_proxy_is_skipped_whenever_grpc_skips_it(proxy: Proxy, monkeyp
     assert proxy_for("coordinator.example:7070") == "https_proxy"
     monkeypatch.setenv("no_proxy", "localhost,.example")
     assert proxy_for("coordinator.example:7070") == ""
-    checks = [check async for check in check_connection(Target("unix:/nowhere", None, 1.0))]
+    checks = await check_connection(Target("unix:/nowhere", None, 1.0))
     assert not any("proxy" in check.found for check in checks)
     assert proxy.asked == []
 

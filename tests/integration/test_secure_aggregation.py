@@ -202,7 +202,7 @@ async def test_the_status_reports_secure_aggregation_and_the_ranks_that_cannot_l
     async with serving(few) as address, at_work(tmp_path, address) as sites, observing(address) as observer:
         await asyncio.gather(*sites.values())
         status = await observer.finished()
-        diagnosed = [check async for check in check_connection(Target(address, None, timeout_seconds=20))]
+        diagnosed = await check_connection(Target(address, None, timeout_seconds=20))
     assert status.privacy == "secure aggregation: the coordinator sees only sums over 3 or more organizations"
     assert Counter(p.contributors for p in status.last_round.partitions) == {5: 1, 2: 1}
     never = (

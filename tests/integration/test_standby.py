@@ -215,7 +215,7 @@ async def test_doctor_recognizes_the_port_of_a_local_standby(start: Start, tmp_p
 
 async def verdict_on_the_ways_to(addresses: str, *, is_joining: bool = False) -> Verdict:
     target = Target(addresses, None, START_SECONDS, is_join_token=is_joining)
-    return worst([check async for check in check_connections(target)])
+    return worst(await check_connections(target))
 
 
 async def somebody_waits(observer: Observer) -> status_pb2.FederationStatus:

@@ -13,7 +13,7 @@ from rich.console import Console
 
 from raflora.cli.main import main
 from raflora.cli.one_machine.federation import Export, RunRecord, run_export
-from raflora.cli.one_machine.local import OutputPaths, as_json, lacks_evaluations, metrics_table, personalizes
+from raflora.cli.one_machine.local import as_json, lacks_evaluations, metrics_table, personalizes
 from raflora.cli.one_machine.screen import LocalScreen
 from raflora.cli.support.errors import ExitCode, Failed
 from raflora.v1 import status_pb2
@@ -113,7 +113,7 @@ def test_metrics_are_formatted_as_on_other_screens() -> None:
 
 def test_a_script_gets_the_last_round_s_metrics_and_energies() -> None:
     story = RunRecord("raflora", rounds=[summary(2), told()], total_seconds=12.34)
-    found = json.loads(json.dumps(as_json("moods", story, OutputPaths(Path("logs"), Path("made"))), allow_nan=False))
+    found = json.loads(json.dumps(as_json("moods", story, Path("logs"), Path("made")), allow_nan=False))
     assert (found["federation"], found["rounds"], found["last_round"], found["seconds"]) == ("moods", 2, 3, 12.3)
     assert [(site["site"], site["rank"]) for site in found["sites"]] == [("ada", 2), ("bob", 8)]
     assert found["sites"][0]["metrics"]["eval_loss"] == 1.25
@@ -123,7 +123,7 @@ def test_a_script_gets_the_last_round_s_metrics_and_energies() -> None:
 
 def test_an_already_finished_federation_reports_its_last_round() -> None:
     story = RunRecord("raflora", was_over=True, ending=status_pb2.FederationStatus(last_round=told()))
-    found = as_json("moods", story, OutputPaths(Path("logs"), None))
+    found = as_json("moods", story, Path("logs"), None)
     assert (found["rounds"], found["last_round"], found["adapter"]) == (0, 3, None)
     assert [site["site"] for site in found["sites"]] == ["ada", "bob"]
 
@@ -131,9 +131,7 @@ def test_an_already_finished_federation_reports_its_last_round() -> None:
 def test_a_nan_metric_is_null() -> None:
     story = RunRecord("raflora", rounds=[told()])
     story.rounds[0].evaluations[0].metrics["eval_loss"] = float("nan")
-    sites = {
-        site["site"]: site["metrics"] for site in as_json("moods", story, OutputPaths(Path("logs"), None))["sites"]
-    }
+    sites = {site["site"]: site["metrics"] for site in as_json("moods", story, Path("logs"), None)["sites"]}
     assert (sites["bob"]["eval_loss"], sites["ada"]["eval_loss"]) == (None, 1.25)
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Protocol, TypeAlias, overload, runtime_checkable
 
 import numpy as np
+import structlog
 
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
@@ -48,13 +49,14 @@ from raflora.worker.data.references import References, references_of
 from raflora.worker.data.site.independence import check_independent
 from raflora.worker.data.site.opt_outs import without_opt_outs
 from raflora.worker.data.site.privacy_units import Units, split_independently, units_of
-from raflora.worker.data.site.replaced_data import warn_replaced_after_training
 from raflora.worker.data.site.shared_answers import warn_shared_answers
 from raflora.worker.data.site.splitting import SiteHistory, SiteSplit, split_records
 from raflora.worker.data.site.summary import Split, TextLengths, summary_of
+from raflora.worker.data.site.used_records import UsedRecords
 from raflora.worker.data.source import Role, Source
 from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
+from raflora.worker.readers.seal import is_sealed
 from raflora.worker.readers.spool import spooled
 from raflora.worker.site_state.egress import has_sent_results
 from raflora.worker.site_state.split_rule import SplitRule, Use
@@ -70,6 +72,7 @@ _READ_BESIDE = {
     "label_column": ("text_column", "image_column", "feature_column"),
     "rejected_column": ("chosen_column",),
 }
+log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
@@ -330,7 +333,7 @@ def load_split(
     if split.train and split.test:
         given = _fingerprinter_for(split, nothing, preparation)
         warn_overlap(*split.rows, config, given, has_classes=nothing.has_classes or not reading.task)
-    replaced = warn_replaced_after_training(split, history, sources[0])
+    replaced = _warn_replaced_after_training(split, history, sources[0])
     trained, tested, opt_outs = without_opt_outs(
         *split.rows, config, has_budget=has_budget, state_dir=history.state_dir
     )
@@ -542,3 +545,17 @@ def _sample(rows: list[Row], most: int | None, seed: int) -> list[Row]:
 
 def _permutation(count: int, seed: int) -> np.ndarray[Any, np.dtype[np.int64]]:
     return np.random.Generator(np.random.PCG64(seed)).permutation(count)
+
+
+def _warn_replaced_after_training(split: SiteSplit, history: SiteHistory, train: Source | None) -> tuple[str, ...]:
+    """Warn if trained records are missing from a file of `raflora deidentify`, and return that as a line."""
+    if train is None or not any(map(is_sealed, train.files)):
+        return ()
+    if not UsedRecords(split.rule, history.state_dir).num_missing([*split.train, *split.test]):
+        return ()
+    why = "this site has trained on records that are not in it as they were, so the adapter can still repeat those"
+    if train.config.test is None and not train.config.has_groups:
+        why += "; the test split follows the text, so it may now hold trained records, and its scores may be too good"
+    why += "; only a new federation starts without the original identifiers"
+    log.warning("the data was de-identified after training", file=train.name, why=why)
+    return (f"{train.name} was de-identified after training: {why}",)

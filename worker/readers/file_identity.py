@@ -1,9 +1,10 @@
 """Files by identity: a symbolic link, a hard link and their target are one file. All functions may raise OSError."""
 
-import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+
+from raflora.common.system.digests import digest_of_file
 
 
 def identity_of(file: Path) -> object:
@@ -24,16 +25,11 @@ def copies_of(files: Sequence[Path], others: Iterable[Path]) -> list[Path]:
     for other in filter(Path.is_file, others):
         by_size[other.stat().st_size].append(other)
     suspects = [file for file in files if by_size and file.stat().st_size in by_size]
-    known = {_digest_of(other) for size in {file.stat().st_size for file in suspects} for other in by_size[size]}
-    return [file for file in suspects if _digest_of(file) in known]
+    known = {digest_of_file(other) for size in {file.stat().st_size for file in suspects} for other in by_size[size]}
+    return [file for file in suspects if digest_of_file(file) in known]
 
 
 def repeated_files(files: Sequence[Path]) -> list[Path]:
     """Return the paths that lead to the same file as an earlier one."""
     first: dict[object, Path] = {}
     return [file for file in files if first.setdefault(identity_of(file), file) != file]
-
-
-def _digest_of(file: Path) -> bytes:
-    with file.open("rb") as content:
-        return hashlib.file_digest(content, "sha256").digest()
