@@ -52,13 +52,6 @@ class ResolvedSites:
     notes: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True)
-class _Candidate:
-    name: str
-    profile: Profile
-    knows_examples: bool
-
-
 def sites_of(config: CoordinatorConfig, census: Census) -> ResolvedSites:
     """Return the sites in the given order, with the ranks that ranks.policy would grant. Raises ConfigError."""
     candidates = list(_candidates(census))
@@ -89,17 +82,17 @@ def sites_of(config: CoordinatorConfig, census: Census) -> ResolvedSites:
     return ResolvedSites(sites, sites[: len(census.named_ones)], tuple(notes))
 
 
-def _like_rehearsed(candidate: _Candidate, rehearsed: Profile, *, is_private: bool) -> _Candidate:
+def _like_rehearsed(candidate: PlannedSite, rehearsed: Profile, *, is_private: bool) -> PlannedSite:
     """Give a site this machine's speed and memory, and the rehearsal's number of records unless it has its own."""
     own = candidate.profile
     examples = own.num_examples if candidate.knows_examples else rehearsed.num_examples
     if not own.measured:
         speed = rehearsed.examples_per_second / (PRIVATE_STEP if is_private else 1.0)
         own = replace(rehearsed, max_rank=min(own.max_rank, rehearsed.max_rank), examples_per_second=speed)
-    return _Candidate(candidate.name, replace(own, num_examples=examples), knows_examples=True)
+    return replace(candidate, profile=replace(own, num_examples=examples), knows_examples=True)
 
 
-def _with_speeds(candidates: list[_Candidate], census: Census) -> list[_Candidate]:
+def _with_speeds(candidates: list[PlannedSite], census: Census) -> list[PlannedSite]:
     by_name = {candidate.name: candidate for candidate in candidates}
     for text in census.tokens_per_second:
         match = _SPEED.fullmatch(text)
@@ -111,24 +104,17 @@ def _with_speeds(candidates: list[_Candidate], census: Census) -> list[_Candidat
     return list(by_name.values())
 
 
-def _granted(rules: Rules, candidate: _Candidate, order: int) -> PlannedSite:
-    profile = candidate.profile
-    if rules.rank_policy is RankPolicy.HARDWARE and profile.measured is None:
+def _granted(rules: Rules, site: PlannedSite, order: int) -> PlannedSite:
+    if rules.rank_policy is RankPolicy.HARDWARE and site.profile.measured is None:
         # Without a probe result, the rank from the command line is used in its place.
-        highest = min(profile.max_rank, rules.global_rank)
+        highest = min(site.profile.max_rank, rules.global_rank)
         rank = max((level for level in rules.rank_levels if level <= highest), default=highest)
-        return PlannedSite(
-            candidate.name,
-            rank,
-            "as given; confirm with `raflora probe` at the site",
-            profile,
-            candidate.knows_examples,
-        )
-    grant = grant_rank(rules, candidate.name, profile, order)
-    return PlannedSite(candidate.name, grant.rank, grant.reason, profile, candidate.knows_examples)
+        return replace(site, rank=rank, reason="as given; confirm with `raflora probe` at the site")
+    grant = grant_rank(rules, site.name, site.profile, order)
+    return replace(site, rank=grant.rank, reason=grant.reason)
 
 
-def _candidates(census: Census) -> Iterator[_Candidate]:
+def _candidates(census: Census) -> Iterator[PlannedSite]:
     named = {name: (rank, examples) for name, rank, examples in map(_site, census.named)}
     if len(named) != len(census.named):
         raise ConfigError(f"--site: a name appears twice in {', '.join(census.named)}")
@@ -147,11 +133,12 @@ def _candidates(census: Census) -> Iterator[_Candidate]:
             yield _candidate(f"site-{number}", rank, census.examples)
 
 
-def _candidate(name: str, rank: int, examples: int | None) -> _Candidate:
-    return _Candidate(name, Profile(rank, examples or _UNKNOWN_EXAMPLES), examples is not None)
+def _candidate(name: str, rank: int, examples: int | None) -> PlannedSite:
+    """Return a site with the rank that it asks for. `_granted` then applies the policy."""
+    return PlannedSite(name, rank, "", Profile(rank, examples or _UNKNOWN_EXAMPLES), examples is not None)
 
 
-def _probed(name: str, path: Path, bounds: tuple[int, int | None] | None, census: Census) -> _Candidate:
+def _probed(name: str, path: Path, bounds: tuple[int, int | None] | None, census: Census) -> PlannedSite:
     probe = read_probe(path)
     if probe is None:
         raise ConfigError(f"--probe: {path.absolute()} does not exist; pass a file written by `raflora probe`")
@@ -165,7 +152,7 @@ def _probed(name: str, path: Path, bounds: tuple[int, int | None] | None, census
     profile = replace(
         profile, num_examples=examples or _UNKNOWN_EXAMPLES, examples_per_second=profile.examples_per_second / slower
     )
-    return _Candidate(name, profile, examples is not None)
+    return PlannedSite(name, rank, "", profile, examples is not None)
 
 
 def profile_of(probe: Probe, rank: int) -> Profile:
@@ -211,7 +198,7 @@ def _site(text: str) -> tuple[str, int, int | None]:
     return match[1], int(match[2]), int(match[3]) if match[3] is not None else None
 
 
-def _assumed(config: CoordinatorConfig, examples: int | None) -> Iterator[_Candidate]:
+def _assumed(config: CoordinatorConfig, examples: int | None) -> Iterator[PlannedSite]:
     """Yield enough sites for a round and at least one per rank level. Each can train its level or the global rank."""
     levels = config.ranks.levels
     number = max(config.rounds.min_clients, len(config.ranks.levels))

@@ -101,10 +101,8 @@ def estimate_shapes(config: CoordinatorConfig, model: str) -> tuple[AdapterSpec,
 
 def exact_shapes(config: CoordinatorConfig, model: str) -> tuple[AdapterSpec, BaseFacts] | None:
     """Return what building the model would give, if config.json alone decides it. That saves importing torch."""
-    if (config.model.task, config.adapter.target_modules) != (
-        "causal-lm",
-        ALL_LINEAR,
-    ) or config.adapter.modules_to_save:
+    adapter = config.adapter
+    if config.model.task != "causal-lm" or adapter.target_modules != ALL_LINEAR or adapter.modules_to_save:
         return None
     try:
         settings = read_json(model, "config.json")

@@ -1,7 +1,7 @@
 """An on-disk cache of the frozen layers' activations, computed once per record and shared by all processes."""
 
 import hashlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -47,13 +47,6 @@ def cached_activations(
     return files.read() or files.write(_computed(source, examples), told)
 
 
-def with_cached_activations(
-    collator_for: CollatorFor, features: Features, *, skip_padding: bool = False
-) -> CollatorFor:
-    """Return a collator factory that makes the model start from the cached activations."""
-    return lambda model: CachedActivationCollator(model, collator_for(model), features, skip_padding=skip_padding)
-
-
 def with_cached_encoder(collator_for: CollatorFor) -> CollatorFor:
     """Return a collator factory that makes a speech model's frozen encoder run once per recording and process."""
 
@@ -88,10 +81,6 @@ def _computed(source: ActivationSource, examples: Sequence[Example]) -> Computat
     def run(numbers: Sequence[int]) -> NDArray[np.float32]:
         return run_frozen(model, collator([examples[number] for number in numbers]))
 
-    def batches() -> Iterator[tuple[Sequence[int], NDArray[np.float32]]]:
-        for numbers in batches_by_length(examples):
-            yield numbers, run(numbers)
-
     tokens, width = run([0]).shape[1:]
     lengths = [len(example["input_ids"]) if "input_ids" in example else tokens for example in examples]
-    return Computation(lengths, width, batches())
+    return Computation(lengths, width, ((numbers, run(numbers)) for numbers in batches_by_length(examples)))

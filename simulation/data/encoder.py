@@ -93,7 +93,7 @@ def write_base(encoder: SplitEncoder, class_names: Sequence[str], folder: Path) 
     model.train(False)
     names = [name.replace("_", " ") for name in class_names]
     with torch.inference_mode():
-        embedded = [model.embed(_compute_one(encoder, name)[None]) for name in names]
+        embedded = [model.embed(torch.from_numpy(_run(encoder, _tokenize(encoder, [name])))) for name in names]
     with torch.no_grad():
         model.classifier.weight.copy_(torch.cat(embedded))
     folder.mkdir(parents=True, exist_ok=True)
@@ -150,10 +150,6 @@ def _batches(tokens: Sequence[Sequence[int]]) -> Iterator[list[int]]:
         size = max(1, _BATCH_TOKENS // length)
         for start in range(0, len(numbers), size):
             yield numbers[start : start + size]
-
-
-def _compute_one(encoder: SplitEncoder, text: str) -> torch.Tensor:
-    return torch.from_numpy(_run(encoder, _tokenize(encoder, [text]))[0])
 
 
 def _tokenize(encoder: SplitEncoder, texts: Sequence[str]) -> list[list[int]]:

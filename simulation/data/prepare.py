@@ -6,6 +6,7 @@ over every text in advance. This module does not train, partition data or sample
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, overload
@@ -24,7 +25,6 @@ from raflora.simulation.data import digits
 from raflora.simulation.data.activation_cache import (
     ActivationSource,
     cached_activations,
-    with_cached_activations,
     with_cached_encoder,
 )
 from raflora.simulation.data.contents import CONTENTS_FILE, InputDigests, claim_contents, digest_of_examples
@@ -37,7 +37,7 @@ from raflora.worker.data.loading import Example
 from raflora.worker.trainer.activation_cache import with_cache_indices
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.base_model import device_of, digest_of_weights, resolve_folder
-from raflora.worker.trainer.model.frozen_part import top_layers
+from raflora.worker.trainer.model.frozen_part import CachedActivationCollator, top_layers
 from raflora.worker.trainer.model.targets import model_class, resolve_targets
 from raflora.worker.trainer.tasks.classification import FeatureClassification
 from raflora.worker.trainer.tasks.features import PROJECTION, collate_features
@@ -108,14 +108,7 @@ class PreparedExperiment:
 
     def order(self, *, lora_rank: int, seed: int) -> ModelOrder:
         """Return the second argument of `load_model`; the first is `model_config`."""
-        return ModelOrder(
-            task=self.task,
-            labels=self.labels,
-            target_modules=self.target_modules,
-            modules_to_save=self.modules_to_save,
-            lora_rank=lora_rank,
-            seed=seed,
-        )
+        return ModelOrder(self.task, self.labels, self.target_modules, self.modules_to_save, lora_rank, seed)
 
 
 def prepare(experiment: ExperimentConfig, files: Files, progress: EncodingCallback) -> PreparedExperiment:
@@ -286,11 +279,12 @@ def _with_activation_cache(
     examples = [*plain.train_examples, *plain.test_examples]
     features = cached_activations(source, examples, files.cache_dir, progress)
     light = with_cache_indices(examples, range(len(examples)))
+    from_cache = partial(CachedActivationCollator, skip_padding=skip_padding)
     return replace(
         plain,
         train_examples=light[: len(plain.train_examples)],
         test_examples=light[len(plain.train_examples) :],
-        collator_for=with_cached_activations(plain.collator_for, features, skip_padding=skip_padding),
+        collator_for=lambda model: from_cache(model, plain.collator_for(model), features),
     )
 
 

@@ -8,7 +8,7 @@ seed. This module does not tokenize or partition.
 import json
 import math
 from collections.abc import Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 from zipfile import BadZipFile, ZipFile
@@ -83,7 +83,7 @@ def read_train(place: DataLocator, clients: ClientsSection, *, offline: bool, ta
         return _unclassified(place, clients, task, offline=offline)
     rows, names = _rows_and_names(place, "train", offline, clients.group_column)
     corpus = _corpus(_subsample(rows, place.data.max_train), names, place.data.label_column)
-    return Corpus(corpus.rows, corpus.labels, _groups(corpus, place, clients), names)
+    return replace(corpus, groups=_groups(corpus, place, clients))
 
 
 def read_test(place: DataLocator, *, offline: bool, task: str = "") -> Corpus:

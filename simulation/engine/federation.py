@@ -322,7 +322,8 @@ class _RoundDriver(Driver):
         except (RafloraError, np.linalg.LinAlgError) as error:
             self.ask(AbortRound(command.number, f"the aggregation failed: {failure_reason(error)}"))
             return
-        replica = self._finish_transfers(command, merged)
+        replica, files = self._transfers.finish(command, merged) if self._transfers else (None, None)
+        self.checkpoint = replace(self.checkpoint, transfers=files)
         seconds = time.perf_counter() - started
         cpu_seconds = None if isinstance(setup.work, ParallelWork) else time.process_time() - self._cpu_started
         first = Evaluations() if state.round else callbacks.measure(Candidate(0, previous, self.checkpoint.base))
@@ -380,13 +381,6 @@ class _RoundDriver(Driver):
             return {}
         after = RoundTransfers(manifest, merged, replica, at.transfers) if self._transfers else merged
         return next_drifts(manifest, self._transfers or at.adapter, after, inputs)
-
-    def _finish_transfers(self, command: Aggregate, merged: AggregationResult) -> ReplicaRecord | None:
-        if self._transfers is None:
-            return None
-        replica, files = self._transfers.finish(command, merged)
-        self.checkpoint = replace(self.checkpoint, transfers=files)
-        return replica
 
     def _simulation_record(self, newest_change_bytes: int, base: BaseChange, drifts: Drifts) -> "SimulatedRecord":
         return SimulatedRecord(

@@ -32,7 +32,7 @@ from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import LocalWork
 from raflora.simulation.data.contents import InputDigests
 from raflora.simulation.data.population import SimulatedClient, make_population, pooled_client
-from raflora.simulation.engine.driver import Candidate, Checkpoint, CheckpointUpdate, Evaluations, RoundCallbacks, Setup
+from raflora.simulation.engine.driver import Candidate, Checkpoint, Evaluations, RoundCallbacks, Setup
 from raflora.simulation.engine.federation import initialize_federation, publish_next
 from raflora.simulation.engine.local_baseline import run_local_baseline
 from raflora.simulation.engine.personalization import FinishedFederation, gains_of
@@ -249,18 +249,13 @@ def _run_rounds(observer: "_RunObserver", store: RunStore) -> Checkpoint:
     checkpoint = store.checkpoint(setup.manifest)
     if checkpoint is None:
         try:
-            checkpoint = _committed(store, initialize_federation(setup))
+            checkpoint = store.commit(initialize_federation(setup))
         except WrongRank as error:
             raise ConfigError(f"clients.ranks: {error}") from None
     while not checkpoint.is_over:
-        checkpoint = _committed(store, publish_next(setup, checkpoint, observer.watching))
+        checkpoint = store.commit(publish_next(setup, checkpoint, observer.watching))
         observer.published(checkpoint)
     return checkpoint
-
-
-def _committed(store: RunStore, advance: CheckpointUpdate) -> Checkpoint:
-    store.commit(advance)
-    return advance.checkpoint
 
 
 class _RunObserver:

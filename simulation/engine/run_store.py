@@ -27,7 +27,6 @@ from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.event_codec import entry_of, event_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.lock import StateLock, lock_state_folder
-from raflora.simulation.clients.local_work import BaseChange
 from raflora.simulation.engine.base_change import base_content, base_of
 from raflora.simulation.engine.drift import drifts_content, drifts_of, momenta_content, momenta_of
 from raflora.simulation.engine.driver import Checkpoint, CheckpointUpdate
@@ -96,27 +95,30 @@ class RunStore:
             )
         layout = Layout(manifest.trained_spec, manifest.adapter.global_rank)
 
+        def read(digest: str) -> bytes:
+            return self._blobs.verify(digest).read_bytes()
+
         def adapter_of(digest: str) -> Adapter:
-            return decode(self._blobs.verify(digest).read_bytes(), layout, whose=f"{self._folder}: the newest adapter")
+            return decode(read(digest), layout, whose=f"{self._folder}: the newest adapter")
 
         measured = json.loads(state.history[-1].report_json)["simulation"] if state.history else {}
-        drifts = measured.get("drifts_digest", "")
-        transfers = measured.get("transfers_digest", "")
-        momenta = measured.get("momenta_digest", "")
+        base, drifts, momenta, transfers = (
+            measured.get(f"{name}_digest", "") for name in ("base", "drifts", "momenta", "transfers")
+        )
         return Checkpoint(
             state=state,
             now=now,
             adapter=adapter_of(state.adapter_digest),
-            base=self._base(measured.get("base_digest", "")),
+            base=base_of(read(base)) if base else {},
             downloads=downloads,
             earlier=adapter_of(state.earlier_digest) if state.earlier_digest else None,
-            drifts=drifts_of(self._blobs.verify(drifts).read_bytes()) if drifts else {},
-            momenta=momenta_of(self._blobs.verify(momenta).read_bytes()) if momenta else {},
-            transfers=TransferFiles.from_content(self._blobs.verify(transfers).read_bytes()) if transfers else None,
+            drifts=drifts_of(read(drifts)) if drifts else {},
+            momenta=momenta_of(read(momenta)) if momenta else {},
+            transfers=TransferFiles.from_content(read(transfers)) if transfers else None,
         )
 
-    def commit(self, advance: CheckpointUpdate) -> None:
-        """Make a round durable: write the blobs first, then all its events in one transaction."""
+    def commit(self, advance: CheckpointUpdate) -> Checkpoint:
+        """Make a round durable, and return its checkpoint. The blobs come first, then all events in one transaction."""
         checkpoint = advance.checkpoint
         keep = {self._blobs.put(encode(checkpoint.adapter)), checkpoint.state.earlier_digest}
         if checkpoint.base:
@@ -135,14 +137,12 @@ class RunStore:
         self._sequence += len(entries)
         for digest in self._blobs.digests() - keep:
             self._blobs.delete(digest)
+        return checkpoint
 
     def finish(self, results: Results) -> None:
         """Write the result rows, then the marker file that declares them complete."""
         write_results(results, self._folder)
         write_durably(self._folder / FINISHED_FILE, json.dumps(_digests_of_rows(self._folder), indent=2).encode())
-
-    def _base(self, digest: str) -> BaseChange:
-        return base_of(self._blobs.verify(digest).read_bytes()) if digest else {}
 
 
 def finished_results(folder: Path, settings: Mapping[str, Any]) -> Results | None:
