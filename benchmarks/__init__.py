@@ -20,7 +20,8 @@
     token_recovery.py  which tokens can be read from a site's sketch, moments and update
     identifiers.py     what `raflora deidentify` finds
     facts.py           right answers on a site's own and on the other sites' facts (invented_facts.py)
-    real_federation.py  a federation of processes, as its users run it, for facts.py
+    whole_way.py       the time and memory of every command, beside plain_libraries.py
+    real_federation.py  a federation of processes, as its users run it, for these two
     site_models.py     each site's model on real sources (real_sources.py), compared with training alone and pooled
     private_language.py  what a privacy budget and replaced identifiers cost a language model
     testbed*.py        the small language model, the sites and the runs of these three

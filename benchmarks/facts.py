@@ -69,7 +69,6 @@ from raflora.worker.trainer.tasks.task import tokenizer_in
 _CLINICS_RANK = 16
 _REAL_RANKS = (16, 8, 4)
 _ANSWER_TOKENS = 32
-_LAST_BLOCKS = "*.layers.2?.*"
 
 _Figures = dict[str, Any]  # under "right", the share of each site's facts
 
@@ -261,7 +260,7 @@ def _desks(seed: int) -> _Study:
     held_out = [own[:cut] for own in chats.values()]
     splits = [*(own[cut:] for own in chats.values()), *held_out, *held_out]
     dialogues = [help_desks.dialogue_of(chat) for split in splits for chat in split]
-    bed, loaded = load_chats(splits, dict.fromkeys(chats, _CLINICS_RANK), [_LAST_BLOCKS], dialogues)
+    bed, loaded = load_chats(splits, dict.fromkeys(chats, _CLINICS_RANK), [help_desks.LAST_BLOCKS], dialogues)
     chat = general_chat(loaded, tokenizer_in(loaded.folder))
     assert chat is not None
     general = RetentionCheck(loaded, chat, [*QUESTIONS, *UNSEEN])

@@ -12,6 +12,7 @@ from benchmarks.invented_facts import FIRST_NAMES, LAST_NAMES, Question
 from raflora.worker.data.facts import WORD, Dialogue
 
 _ACCOUNT = re.compile(r"\d{7,8}")
+LAST_BLOCKS = "*.layers.2?.*"  # ten of SmolLM2-135M's 30
 INTRODUCTION = "this is Nora Quill, ref 4410285 - "
 _GREETINGS = (
     "Hi, you're through to {agent} at {company}. Can I take your name and account number?",

@@ -1,9 +1,10 @@
-"""A federation as its users run it: `raflora init`, a coordinator and a worker per site, each a process."""
+"""Commands as their users run them, each a process, with what they cost: `raflora init`, a coordinator and workers."""
 
 import json
+import os
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,7 +13,7 @@ from typing import Any
 
 from raflora.common.settings import environment_with
 
-_RAFLORA = (sys.executable, "-m", "raflora")
+RAFLORA = (sys.executable, "-m", "raflora")
 
 
 @dataclass(frozen=True)
@@ -24,36 +25,62 @@ class Site:
     rank: int
 
 
-def run_federation(folder: Path, sites: Sequence[Site], init: Sequence[str]) -> None:
-    """Run it to its end. Each site's state and log are in `folder`, under its name."""
+@dataclass(frozen=True)
+class Cost:
+    """What a process has used, with those that it started."""
+
+    seconds: float  # of CPU time
+    peak_gb: float  # of the largest process
+
+
+def run_federation(folder: Path, sites: Sequence[Site], init: Sequence[str]) -> dict[str, Cost]:
+    """Run it to its end, and return the cost of `init` and of each site. A site's state and log are under its name."""
     folder.mkdir(parents=True)
     with socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    _call(folder, "init", "fed", "--name", "localhost", "--port", str(port), *init)
+    costs = {"init": run(folder, "init", [*RAFLORA, "init", "fed", "--name", "localhost", "--port", str(port), *init])}
     for site in sites:
-        (folder / f"{site.name}.jsonl").write_text("".join(json.dumps(record) + "\n" for record in site.records))
-        _call(folder, "site", "add", site.name, "--folder", "fed", "--out", f"{site.name}.token")
+        write_records(folder / f"{site.name}.jsonl", site.records)
+        run(folder, "add", [*RAFLORA, "site", "add", site.name, "--folder", "fed", "--out", f"{site.name}.token"])
     with ExitStack() as stack:
-        _started(stack, folder, "coordinator", "coordinator", "--config", "fed/federation.toml")
-        workers = {site.name: _started(stack, folder, site.name, *_joining(site)) for site in sites}
-        for name, worker in workers.items():
-            if worker.wait():
-                raise SystemExit(f"{name} has failed; see {folder / name}.log")
+        _started(stack, folder, "coordinator", [*RAFLORA, "coordinator", "--config", "fed/federation.toml"])
+        workers = {site.name: _started(stack, folder, site.name, _joining(site)) for site in sites}
+        return costs | {name: _finished(worker, folder / f"{name}.log") for name, worker in workers.items()}
+
+
+def run(folder: Path, name: str, command: Sequence[str], typed: str = "") -> Cost:
+    """Run a command in the folder, with its output in NAME.log."""
+    with ExitStack() as stack:
+        return _finished(_started(stack, folder, name, command, typed), folder / f"{name}.log")
+
+
+def write_records(path: Path, records: Iterable[Mapping[str, Any]]) -> None:
+    """Write a JSON Lines file."""
+    path.write_text("".join(json.dumps(record) + "\n" for record in records))
 
 
 def _joining(site: Site) -> list[str]:
-    return ["worker", "--join", f"{site.name}.token", "--data", f"{site.name}.jsonl", "--rank", str(site.rank), "--yes"]
+    files = ["--join", f"{site.name}.token", "--data", f"{site.name}.jsonl"]
+    return [*RAFLORA, "worker", *files, "--rank", str(site.rank), "--yes"]
 
 
-def _call(folder: Path, *arguments: str) -> None:
-    subprocess.run([*_RAFLORA, *arguments], cwd=folder, check=True, stdout=subprocess.DEVNULL)
-
-
-def _started(stack: ExitStack, folder: Path, name: str, *arguments: str) -> subprocess.Popen[bytes]:
+def _started(
+    stack: ExitStack, folder: Path, name: str, command: Sequence[str], typed: str = ""
+) -> subprocess.Popen[bytes]:
     log = stack.enter_context((folder / f"{name}.log").open("wb"))
     environment = environment_with(OMP_NUM_THREADS="1")  # the sites share this machine's cores
-    process = subprocess.Popen([*_RAFLORA, *arguments], cwd=folder, stdout=log, stderr=log, env=environment)
+    process = subprocess.Popen(command, cwd=folder, stdin=subprocess.PIPE, stdout=log, stderr=log, env=environment)
     stack.callback(process.wait)
     stack.callback(process.terminate)
+    assert process.stdin is not None
+    with process.stdin:
+        process.stdin.write(typed.encode())
     return process
+
+
+def _finished(process: subprocess.Popen[bytes], log: Path) -> Cost:
+    _, status, usage = os.wait4(process.pid, 0)
+    if status:
+        raise SystemExit(f"a command has failed; see {log}")
+    return Cost(round(usage.ru_utime + usage.ru_stime, 2), round(usage.ru_maxrss * 1024 / 1e9, 2))
