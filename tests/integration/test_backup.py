@@ -211,22 +211,22 @@ async def test_a_backup_starts_over_if_a_blob_is_swept_during_the_copy(
 ) -> None:
     config = config_of(tmp_path, rounds__num_rounds=1)
     expected = await adapter_of(config)
-    real = backup_module._open
+    real = backup_module._copy_blob
     tries = []
 
-    def once_gone(blobs: FileBlobs, digest: str) -> Path:
+    def once_gone(digest, *places):
         tries.append(digest)
         if len(tries) == 2:
             raise backup_module._Swept
-        return real(blobs, digest)
+        real(digest, *places)
 
-    monkeypatch.setattr(backup_module, "_open", once_gone)
+    monkeypatch.setattr(backup_module, "_copy_blob", once_gone)
     back_up(source_of(config), tmp_path / "backup")
     assert len(tries) > 2
     restore(tmp_path / "backup", tmp_path / "restored")
     async with serving(at(config, tmp_path / "restored")) as address, observing(address) as observer:
         assert (await observer.see()).adapter_digest == expected
-    monkeypatch.setattr(backup_module, "_open", lambda *_: (_ for _ in ()).throw(backup_module._Swept))
+    monkeypatch.setattr(backup_module, "_copy_blob", lambda *_: (_ for _ in ()).throw(backup_module._Swept))
     with pytest.raises(TooBusy, match="faster than they could be copied"):
         back_up(source_of(config), tmp_path / "never")
     assert not (tmp_path / "never").exists()

@@ -25,6 +25,7 @@ from raflora.common.changes.upload import encode_change
 from raflora.common.errors import AdapterMismatch, InvalidRequest, NormTooLarge, TooBusy, WrongSize
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.lora.codec import Layout, StoredAdapter, digest_of, encode
+from raflora.common.text.formatting import human_bytes
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import FileBlobs
@@ -165,7 +166,7 @@ async def test_a_change_needs_room_to_expand_only_if_its_norms_are_checked(tmp_p
     async with federation(tmp_path, **limits) as site:
         await site.train()
     async with federation(tmp_path, **limits, limits__max_partition_norm=1.0) as site:
-        with pytest.raises(TooBusy, match=f"plus {LAYOUT.size_bytes} bytes to expand"):
+        with pytest.raises(TooBusy, match=f"plus {human_bytes(LAYOUT.size_bytes)} to expand"):
             await site.round()
     async with federation(tmp_path, **limits) as site:
         await site.round()

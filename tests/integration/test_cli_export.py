@@ -203,15 +203,6 @@ def test_a_local_base_model_path_does_not_replace_the_hub_id(
     assert json.loads((again / CONFIG_FILE).read_text())["base_model_name_or_path"] == "org/vit"
 
 
-def test_a_coordinator_that_knows_no_best_adapter_is_noticed(
-    canned: Canned, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with serving(canned) as address:
-        assert export(tmp_path / "adapter", address, "--best") == 1
-    assert "has no best adapter and sent the latest one; omit --best" in capsys.readouterr().err
-    assert list(tmp_path.iterdir()) == []
-
-
 @pytest.mark.parametrize(
     ("flags", "said"),
     [

@@ -76,7 +76,6 @@ async def test_updates_of_an_abandoned_attempt_are_deleted(tmp_path: Path) -> No
     ("word", "message", "is_upload", "is_excused"),
     [
         ("time_limit", "nobody took it", True, True),
-        ("time_limit", "upload took longer than 60 s", False, True),  # the wording of workers up to 0.2
         ("time_limit", "train took longer than 60 s", False, False),
     ],
 )

@@ -144,7 +144,9 @@ async def test_a_worker_that_trains_a_frozen_lora_A_is_refused_and_told_why(tmp_
         task = await ada.fetch_task()
         content = await ada.train(task)
         await ada.upload(task, content)
-        with pytest.raises(AdapterMismatch, match=r"'ada', round 1: encoder\.0\.query\.lora_A was trained, but .* old"):
+        with pytest.raises(
+            AdapterMismatch, match=r"'ada', round 1: encoder\.0\.query\.lora_A was trained, but .* frozen"
+        ):
             await ada.submit(task, content)
         # Other clients are unaffected, and the next update that keeps lora_A frozen is accepted.
         await bob.do(await bob.fetch_task())

@@ -86,7 +86,7 @@ async def admit(config: WorkerConfig, retrier: Retrier, clock: Clock, *, anew: b
 async def handshake_by_token(config: WorkerConfig, clock: Clock) -> HandshakeResult | None:
     """Fetch the welcome message without using up the join token.
 
-    Returns None if this worker has enrolled, or has no token.
+    Returns None if this worker has enrolled, or has no unused token.
     """
     where = config.coordinator
     if where.tls is not None or where.insecure or certificates.identity_in(config.state_dir).is_complete:
@@ -96,6 +96,8 @@ async def handshake_by_token(config: WorkerConfig, clock: Clock) -> HandshakeRes
     client = _client_with(token, config, clock)
     try:
         return await Retrier(config.state_dir, clock).run(lambda: client.handshake(is_joining=False))
+    except NotAllowed:
+        return None
     finally:
         await client.close()
 
