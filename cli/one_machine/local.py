@@ -87,10 +87,7 @@ async def local(
     base_model = next((site.model.path for site in sites if site.model.path), "")
     export = None if export_to is None else Export(export_to, base_model, training[0])
     with LocalScreen(stdout_console() if format == "table" else stderr_console(), logs) as screen:
-        passes = passes_of(config)
-        rounds = f"{passes:g} pass{'es' * (passes != 1)}" if passes else counted(num_rounds_of(config), "round")
-        number = counted(len(names), "worker")
-        screen.title(f"{config.name}: {rounds}, {number}, logs in {logs}")
+        screen.title(f"{config.name}: {_length_of(config)}, {counted(len(names), 'worker')}, logs in {logs}")
         story = await run_until_signal(
             run_federation(config.aggregation.method, files, screen, export=export, join_seconds=join_seconds),
             lambda: screen.say(f"Interrupted. All child processes were stopped. Logs: {logs}"),
@@ -102,6 +99,11 @@ async def local(
     if format == "json":
         print(json.dumps(as_json(config.name, story, logs, export_to), indent=2, allow_nan=False))
     return ExitCode.OK
+
+
+def _length_of(config: CoordinatorConfig) -> str:
+    passes = passes_of(config)
+    return f"{passes:g} pass{'es' * (passes != 1)}" if passes else counted(num_rounds_of(config), "round")
 
 
 def _show_adapter(story: RunRecord, folder: Path | None, screen: LocalScreen) -> None:
