@@ -14,8 +14,8 @@ An arm is one of
 
   base                 no training
   default              what `raflora init` writes, with any words of testbed_runs.py, then each site's local pass
-  real                 the clinics' own commands with no option but their ranks: 16, 8 and 4. Its files stay beside
-                       the results, and a later run only scores them.
+  real                 the sites' own commands with no option but their ranks, 16, 8 and 4, and the desks' blocks.
+                       Its files stay beside the results, and a later run only scores them.
   alone RATE PASSES    each site with its own records and AdamW. A chat model has replay.
   pooled RATE PASSES   the same on one machine with all records
 
@@ -65,6 +65,7 @@ from raflora.worker.trainer.measuring.retention import BATCH, RetentionCheck
 from raflora.worker.trainer.model.adapter import write_adapter
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer.tasks.task import tokenizer_in
+from raflora.worker.trainer_protocol import FACTS_FILE
 
 _CLINICS_RANK = 16
 _REAL_RANKS = (16, 8, 4)
@@ -77,7 +78,8 @@ _Figures = dict[str, Any]  # under "right", the share of each site's facts
 class _Study:
     bed: Testbed
     figures: Callable[[SiteAdapter], _Figures]
-    chats: Mapping[str, Sequence[dict[str, Any]]] = field(default_factory=dict)  # each clinic's file
+    chats: Mapping[str, Sequence[dict[str, Any]]] = field(default_factory=dict)  # each site's file
+    init: Sequence[str] = ()  # the options of a real federation besides its model
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -108,9 +110,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 }
                 study = _lists(seed, given, Path(folder))
             setting = {"source": given.source, **setting, "seed": seed}
-            rows = run_missing_arms(
-                given.results, setting, given.arms, partial(_run, study, seed, given.results.parent)
-            )
+            real = given.results.parent / f"{given.source}-{seed}"
+            rows = run_missing_arms(given.results, setting, given.arms, partial(_run, study, seed, real))
     setting_of = itemgetter("source", "facts", "arm", "seed")
     table = [[*map(str, setting_of(row)), *map(_percent, shares_in(row))] for row in rows]
     print_table(("source", "facts", "arm", "seed", "own", "others'"), table)
@@ -133,7 +134,7 @@ def _percent(share: float) -> str:
     return f"{100 * share:.0f} %"
 
 
-def _run(study: _Study, seed: int, runs: Path, arm: str) -> dict[str, Any]:
+def _run(study: _Study, seed: int, real: Path, arm: str) -> dict[str, Any]:
     """Return the figures of the model that all sites share, if there is one, and of each site's that differs."""
     sites = study.bed.sites
     rank = sites[0].rank
@@ -143,7 +144,7 @@ def _run(study: _Study, seed: int, runs: Path, arm: str) -> dict[str, Any]:
         case ["default", *words]:
             return _federated(study, [f"rounds.seed={seed}", *words])
         case ["real"] if study.chats:
-            return _real(study, runs / f"clinics-{seed}")
+            return _real(study, real)
         case ["alone", rate, passes]:
             return {"sites": {site.client_id: _baseline(study, site, float(rate), int(passes)) for site in sites}}
         case ["pooled", rate, passes]:
@@ -189,7 +190,7 @@ def _federated(study: _Study, words: Sequence[str]) -> dict[str, Any]:
 def _real(study: _Study, folder: Path) -> dict[str, Any]:
     sites = [Site(name, chats, rank) for (name, chats), rank in zip(study.chats.items(), _REAL_RANKS, strict=True)]
     if not folder.exists():
-        run_federation(folder, sites, ["--model", CHAT_MODEL])
+        run_federation(folder, sites, ["--model", CHAT_MODEL, *study.init])
     found: dict[str, Any] = {"tests": {}, "sites": {}}
     for site in sites:
         copy = global_copy(folder / site.name)
@@ -202,7 +203,10 @@ def _real(study: _Study, folder: Path) -> dict[str, Any]:
         found["tests"][site.name] = identifier_test_lines(
             folder / site.name, digest_of_file(copy.folder / WEIGHTS_FILE)
         )
-        found["sites"][site.name] = study.figures(SiteAdapter(adapter, {})) | {"kept": own.record.site_adapter}
+        found["sites"][site.name] = study.figures(SiteAdapter(adapter, {})) | {
+            "kept": own.record.site_adapter,
+            "shown": (folder / site.name / FACTS_FILE).read_text().partition("\n")[0],
+        }
     return found
 
 
@@ -278,7 +282,7 @@ def _desks(seed: int) -> _Study:
         kept = general.measure()
         return found | {"general": [sum(kept.kept), sum(kept.base)]}
 
-    return _Study(bed, figures)
+    return _Study(bed, figures, chats, ["--target-modules", help_desks.LAST_BLOCKS])
 
 
 if __name__ == "__main__":

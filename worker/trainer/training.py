@@ -251,7 +251,10 @@ def evaluate(
     started = time.monotonic()
     tempered = _TemperedLosses()
     has_logits = task_spec(model.task.name).target in CALIBRATION.targets
-    with trainer.model.register_forward_hook(tempered, with_kwargs=True) if has_logits else nullcontext():
+    with (
+        trainer.model.register_forward_hook(tempered, with_kwargs=True) if has_logits else nullcontext(),
+        shared_tokens(model.base) if group.size == 1 else nullcontext(),
+    ):
         found = _run(trainer, trainer.evaluate)
     seconds = time.monotonic() - started
     found["eval_loss"] = share.mean(found["eval_loss"])

@@ -5,7 +5,6 @@ Only counts leave the site. What was missed goes into a file in its state folder
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -102,11 +101,11 @@ def _by_probes(
     if not facts:
         return FactCheck(Knowledge(), ())
     seen: list[EvalPrediction] = []
-    examples = [example_of(probe) for fact in facts for probe in fact.probes]
+    probes = sorted((probe for fact in facts for probe in fact.probes), key=lambda probe: -len(probe.tokens))
     options: dict[str, Any] = {"memory_batch": pace.memory_batch, "report": pace.report, "group": pace.group}
-    evaluate(model, examples, collator=collator, look=seen.append, **options)
-    are_right = iter((np.asarray(seen[0].predictions)[:, 1] == seen[0].label_ids).tolist())
-    shares = [fmean(islice(are_right, len(fact.probes))) for fact in facts]
+    evaluate(model, list(map(example_of, probes)), collator=collator, look=seen.append, **options)
+    is_right = dict(zip(probes, (np.asarray(seen[0].predictions)[:, 1] == seen[0].label_ids).tolist(), strict=True))
+    shares = [fmean(is_right[probe] for probe in fact.probes) for fact in facts]
     missed = [fact for fact, share in zip(facts, shares, strict=True) if share < 1]
     return FactCheck(Knowledge(len(facts), round(sum(shares))), missed)
 
