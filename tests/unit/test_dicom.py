@@ -18,7 +18,7 @@ from raflora.worker.config import DataConfig
 from raflora.worker.data.images.class_folders import is_image
 from raflora.worker.data.images.levels import Range
 from raflora.worker.data.images.reading import check_image, levels_in, read_image
-from raflora.worker.data.images.sets import SharedIntensityRange
+from raflora.worker.data.images.sets import SiteImages
 from raflora.worker.data.loading import read_source
 from raflora.worker.prediction.records import rows_in
 from raflora.worker.readers.rows import DataError
@@ -165,8 +165,8 @@ def test_no_header_value_reaches_an_error_a_warning_or_the_log(tmp_path, caplog,
 
 def test_a_given_range_replaces_the_window_unless_windows_are_kept(tmp_path):
     name = saved(tmp_path / "a.dcm", **RESCALE, **WINDOW)
-    assert seen(name, scale=SharedIntensityRange((-1024, 2976)).range) == [0, 55, 68, 81, 255]
-    assert seen(name, scale=SharedIntensityRange((-1024, 2976), keep_windows=True).range) == WINDOWED
+    assert seen(name, scale=SiteImages(DataConfig(image_range=(-1024, 2976))).range) == [0, 55, 68, 81, 255]
+    assert seen(name, scale=SiteImages(DataConfig(image_range=(-1024, 2976), keep_windows=True)).range) == WINDOWED
     assert seen(name, scale=Range(-1024, 2976)) == WINDOWED  # a measured range
 
 

@@ -24,45 +24,18 @@ _OUTLIER_PERCENT = 0.1  # percent of the pixels ignored at each extreme, such as
 log = structlog.get_logger()
 
 
-class SharedIntensityRange:
-    """The shared intensity range of images of more than 8 bits, either configured by the site or measured."""
-
-    def __init__(self, wanted: tuple[float, float] | None, *, keep_windows: bool = False) -> None:
-        self.range = Range() if wanted is None else Range(*wanted, replaces_windows=not keep_windows)
-        self._is_named = wanted is not None
-        self._extremes: list[tuple[float, float]] = []
-
-    def look_at(self, pictures: Sequence[ImageCell]) -> None:
-        """Include more images in the measurement, which may change the shared range."""
-        if self._is_named or not pictures:
-            return
-        for image in _some(pictures, _MOST_READ):
-            with suppress(DataError):  # reported when the image is used
-                self._extremes.append(levels_in(*image))
-        self.range = range_of(self._extremes)
-        log.info(
-            "pictures of more than 8 bits",
-            pictures=len(pictures),
-            black=self.range.black,
-            white=self.range.white,
-            why="all images share one intensity range; set data.image_range to override it",
-        )
-
-
 class SiteImages:
-    """The checks of a site's images, and the intensity range with which they are read."""
+    """The checks of a site's images, and the intensity range that those of more than 8 bits share."""
 
     def __init__(self, config: DataConfig) -> None:
+        wanted = config.image_range
+        # The site's own range, or else that of the images that were measured so far.
+        self.range = Range() if wanted is None else Range(*wanted, replaces_windows=not config.keep_windows)
+        self._has_range = self._is_named = wanted is not None
         self._deep: list[ImageCell] = []  # images of more than 8 bits whose intensity range is not yet measured
-        self._scans = SharedIntensityRange(config.image_range, keep_windows=config.keep_windows)
-        self._warns_of_windows = config.image_range is not None and "keep_windows" not in config.model_fields_set
+        self._extremes: list[tuple[float, float]] = []
+        self._warns_of_windows = self._is_named and "keep_windows" not in config.model_fields_set
         self._size = config.image_size or 0
-        self._has_range = config.image_range is not None
-
-    @property
-    def range(self) -> Range:
-        """The range of the images that were measured so far, unless the site has set one."""
-        return self._scans.range
 
     def check(self, image: ImageCell) -> None:
         """Validate an image's header, and remember it for `measure`. Raises DataError."""
@@ -70,12 +43,24 @@ class SiteImages:
             self._deep.append(image)
         elif self._warns_of_windows and has_own_window(*image):
             self._warns_of_windows = False
-            warn_replaced_windows(image[1])
+            why = "set data.keep_windows to true to keep them, or to false to confirm this"
+            log.warning("data.image_range replaces the DICOM windows", first=image[1], why=why)
 
     def measure(self, pictures: Sequence[ImageCell]) -> None:
         """Include these checked images in the range, and warn if they lack contrast."""
-        self._scans.look_at(self._deep)
-        self._has_range |= bool(self._deep)
+        if self._deep and not self._is_named:
+            for image in _some(self._deep, _MOST_READ):
+                with suppress(DataError):  # reported when the image is used
+                    self._extremes.append(levels_in(*image))
+            self.range = range_of(self._extremes)
+            self._has_range = True
+            log.info(
+                "pictures of more than 8 bits",
+                pictures=len(self._deep),
+                black=self.range.black,
+                white=self.range.white,
+                why="all images share one intensity range; set data.image_range to override it",
+            )
         self._deep.clear()
         warn_low_contrast(pictures, self.range)
 
@@ -97,12 +82,6 @@ class SiteImages:
             image_range=(scale.black, scale.white) if self._has_range and scale.black < scale.white else (),
             replaces_windows=scale.replaces_windows,
         )
-
-
-def warn_replaced_windows(first: str) -> None:
-    """Warn that `data.image_range` replaces the windows of DICOM files, of which `first` is one."""
-    why = "set data.keep_windows to true to keep them, or to false to confirm this"
-    log.warning("data.image_range replaces the DICOM windows", first=first, why=why)
 
 
 def warn_low_contrast(pictures: Sequence[ImageCell], scale: Range) -> None:
