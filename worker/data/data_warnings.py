@@ -94,28 +94,10 @@ def warn_unread_parts(source: str, notes: Iterable[str]) -> None:
         log.warning("files are not read", data=source, why=note)
 
 
-def warn_trained_on(source: str, warnings: Iterable[str]) -> None:
-    """Warn about files and records that are trained on although they look like no training data."""
-    for warning in warnings:
-        log.warning("test records may be trained on", data=source, why=warning)
-
-
-def warn_unread_input(source: str, problem: str) -> None:
-    """Warn about columns that look like model input but are not read. `problem` is empty if there are none."""
-    if problem:
-        log.warning("columns that look like model input are not read", data=source, why=problem)
-
-
 def warn_unknown_values(source: str, problem: str) -> None:
     """Warn about labels and cells whose value is unknown. `problem` is empty if there are none."""
     if problem:
         log.warning("unknown labels or values", data=source, why=problem)
-
-
-def warn_empty_records(source: str, *, num_skipped: int, num_records: int) -> None:
-    """Warn about the records that `data.skip_empty` left out."""
-    if num_skipped:
-        log.warning("empty records skipped", data=source, records=num_skipped, of=num_records, why="data.skip_empty")
 
 
 def warn_unwritable(num_affected: int, num_records: int) -> None:

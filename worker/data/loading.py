@@ -35,13 +35,7 @@ from raflora.worker.data.columns.contents import column_names
 from raflora.worker.data.columns.conventions import ambiguous_answer, named_options
 from raflora.worker.data.columns.detection import suggested_settings
 from raflora.worker.data.columns.unread import unread_input
-from raflora.worker.data.data_warnings import (
-    warn_empty_records,
-    warn_trained_on,
-    warn_unknown_values,
-    warn_unread_input,
-    warn_unread_parts,
-)
+from raflora.worker.data.data_warnings import warn_unknown_values, warn_unread_parts
 from raflora.worker.data.groups import check_groups, check_one_group_each
 from raflora.worker.data.hold_out import Fingerprint, Fingerprinter, answer_fingerprints, split_rows, warn_overlap
 from raflora.worker.data.progress import with_progress
@@ -151,27 +145,33 @@ class DescribesPrompts(Protocol):
         """Return what the records that were prepared so far have in common."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class DataDescription:
+    """What is known of a site's examples as a whole. A prepared copy stores it as JSON."""
+
+    num_packed: int = 0  # the number of training records, if an example holds several
+    class_counts: tuple[int, ...] = ()  # of the training split, as in PreparedExamples
+    summary: DataSummary = field(default_factory=DataSummary)
+    preprocessing: Preprocessing | None = None
+    opt_outs: str = ""  # their count in words; empty without `data.opt_out`
+    notes: tuple[str, ...] = ()  # of both splits, as in PreparedExamples
+    identifiers: tuple[str, ...] = ()  # what was replaced and kept, in lines that hold no value
+    shown: tuple[tuple[str, bool], ...] = ()  # as in PreparedExamples
+    references: References = field(default_factory=References)
+    prompt_defaults: PromptDefaults | None = None  # of a language model's training records
+
+
 @dataclass(frozen=True)
-class LocalData:
+class LocalData(DataDescription):
     """The examples of this site, ready for the model."""
 
     train: Sequence[Example]  # empty on an evaluator
     test: Sequence[Example]
     test_rows: Sequence[Row] = ()  # the source rows of `test`, for evaluation by generation or multiple choice
-    num_packed: int = 0  # the number of records in `train`, if an example holds several
-    class_counts: tuple[int, ...] = ()  # of `train`, as in PreparedExamples
-    summary: DataSummary = field(default_factory=DataSummary)
-    preprocessing: Preprocessing | None = None
     train_units: Units = field(default_factory=Units)
     test_units: Units = field(default_factory=Units)
-    opt_outs: str = ""  # their count in words; empty without `data.opt_out`
     split: SiteSplit = field(default_factory=SiteSplit, compare=False)  # the records behind `train` and `test`
-    notes: tuple[str, ...] = ()  # of both splits, as in PreparedExamples
-    identifiers: tuple[str, ...] = ()  # what was replaced and kept, in lines that hold no value
-    shown: tuple[tuple[str, bool], ...] = ()  # as in PreparedExamples
     store: ExampleStore | None = field(default=None, compare=False)  # None: the examples are in memory
-    references: References = field(default_factory=References)
-    prompt_defaults: PromptDefaults | None = None  # of a language model's training records
 
     @property
     def num_examples(self) -> int:
@@ -288,13 +288,12 @@ def load_data(
     """
     if isinstance(preparation, StreamsExamples):
         preparation.store = store
-    nothing = Table(task, labels, (), config)
     reading = Reading(task, tuple(labels), seed, is_independent)
     split, opt_outs, notes = load_split(
         config, preparation, reading, history or SiteHistory(), offline=offline, store=store
     )
     split, identifiers = rewrite(split, store.folder if store else None) if rewrite else (split, ())
-    data = _prepared(split, nothing, preparation, _fingerprinter_for(split, nothing, preparation))
+    data = _prepared(split, Table(task, labels, (), config), preparation)
     has_cards = history is not None and history.trains_all_facts and not is_independent
     references = references_of(split, preparation, config, with_flashcards=has_cards)
     data = replace(data, opt_outs=opt_outs, notes=data.notes + notes, identifiers=identifiers, references=references)
@@ -320,13 +319,10 @@ def load_split(
         raise DataError("data.train and data.test: neither is set, so there is nothing to train or evaluate on")
     nothing = Table(reading.task, reading.labels, (), config)
     has_budget = reading.is_independent
-    read = partial(_read, table=nothing, history=history, seed=reading.seed, offline=offline, is_independent=has_budget)
-    split_as_before = partial(
-        _legacy_split, given=_fingerprinter(preparation), seed=reading.seed, is_independent=has_budget
-    )
+    split_as_before = partial(_legacy_split, given=_fingerprinter(preparation), reading=reading)
     sources = sources_of(config, reading.task, history.rule)
 
-    train, test = (read(source, store) for source in sources)
+    train, test = (_read(source, reading, history, store, offline=offline) if source else nothing for source in sources)
     _check_splits(*sources)
     # From here on, a record is a KeyedRow, which has its person and its digests.
     split = split_records(train, test, history, split_as_before, has_budget=has_budget)
@@ -340,47 +336,38 @@ def load_split(
     return split.only([*trained, *tested]), opt_outs, replaced
 
 
-def _read(
-    found: Source | None,
-    store: ExampleStore | None,
-    *,
-    table: Table,
-    history: SiteHistory,
-    seed: int,
-    offline: bool,
-    is_independent: bool,
-) -> Table:
-    """Return the empty `table` with a source's usable records. Raises DataError."""
-    if found is None:
-        return table
-    config = table.config
+def _read(found: Source, reading: Reading, history: SiteHistory, store: ExampleStore | None, *, offline: bool) -> Table:
+    """Return a source's usable records. Raises DataError."""
+    config = found.config
     source = found.name
-    reading = with_progress(found.rows(columns_of(config), offline=offline), "reading")
-    rows = _some(found, spooled(reading, store.folder if store else None))
+    stored = with_progress(found.rows(columns_of(config), offline=offline), "reading")
+    rows = _some(found, spooled(stored, store.folder if store else None))
     warn_unread_parts(source, found.notes)
-    warn_trained_on(source, found.warnings)
+    for why in found.warnings:
+        log.warning("test records may be trained on", data=source, why=why)
     content_columns = _columns_with_content(config, column_names(rows))
-    table = replace(table, rows=drop_rejected(rows, content_columns, config.ignore_columns))
-    if source == config.train or is_independent or config.opt_out:  # a public test set may have no IDs
+    table = Table(reading.task, reading.labels, drop_rejected(rows, content_columns, config.ignore_columns), config)
+    if source == config.train or reading.is_independent or config.opt_out:  # a public test set may have no IDs
         check_groups(table.rows, config, source)
-    if is_independent and not history.rule.is_legacy:
+    if reading.is_independent and not history.rule.is_legacy:
         check_independent(table, content_columns)
     _check_answers(table, source, history)
-    return replace(table, rows=_checked_sample(table, source, seed))
+    return replace(table, rows=_checked_sample(table, source, reading.seed))
 
 
 def _legacy_split(
-    rows: list[Row], test: list[Row], config: DataConfig, *, given: Fingerprinter, seed: int, is_independent: bool
+    rows: list[Row], test: list[Row], config: DataConfig, *, given: Fingerprinter, reading: Reading
 ) -> tuple[list[Row], list[Row]]:
-    if is_independent:
+    if reading.is_independent:
         return split_independently(rows, test, config, columns_of(config))
     if config.test is None:
-        return split_rows(rows, config, given, _permutation(len(rows), seed).tolist())
+        return split_rows(rows, config, given, _permutation(len(rows), reading.seed).tolist())
     return rows, test
 
 
-def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, given: Fingerprinter) -> LocalData:
+def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer) -> LocalData:
     """Turn the records into examples, which the preparation tokenizes and stores. Raises DataError."""
+    given = _fingerprinter_for(split, table, preparation)
     config = table.config
     rows, test = split.rows
     shared = () if split.is_same_file else warn_shared_answers(replace(table, rows=rows), test)
@@ -409,13 +396,10 @@ def _fingerprinter(preparation: ExamplePreparer | None) -> Fingerprinter:
 
 
 def _fingerprinter_for(split: SiteSplit, table: Table, preparation: ExamplePreparer | None) -> Fingerprinter:
-    """A language model's fingerprints are the digests of `keyed_rows`, except that they include a prompt template."""
-    has_keys = table.task == CAUSAL_LM and table.config.prompt_template == DataConfig().prompt_template
-    return _known_fingerprints(split) if has_keys else _fingerprinter(preparation)
-
-
-def _known_fingerprints(split: SiteSplit) -> Fingerprinter:
-    """Return a fingerprinter for some of the split's records, in order, that does not parse them again."""
+    """Return a fingerprinter for some of the split's records, in order."""
+    # A language model's fingerprints are the digests that the records have already, unless they include a template.
+    if table.task != CAUSAL_LM or table.config.prompt_template != DataConfig().prompt_template:
+        return _fingerprinter(preparation)
 
     def given(rows: Sequence[Row]) -> Sequence[Fingerprint]:
         records = chain(split.train, split.test)
@@ -455,11 +439,13 @@ def _checked_sample(table: Table, source: str, seed: int) -> list[Row]:
     warn_unknown_values(source, unknown)
     table = replace(table, rows=known)
     check_class_order(table)
-    warn_unread_input(source, unread_input(table))
+    if problem := unread_input(table):
+        log.warning("columns that look like model input are not read", data=source, why=problem)
     if not config.skip_empty:  # an empty record outside the sample does no harm
         return filled_records(replace(table, rows=_sample(list(table.rows), config.max_examples, seed)))
     kept = filled_records(table)
-    warn_empty_records(source, num_skipped=len(table.rows) - len(kept), num_records=len(table.rows))
+    if skipped := len(table.rows) - len(kept):
+        log.warning("empty records skipped", data=source, records=skipped, of=len(table.rows), why="data.skip_empty")
     return _sample(kept, config.max_examples, seed)
 
 

@@ -22,13 +22,9 @@ from typing import Any, NoReturn
 import structlog
 from pydantic import TypeAdapter
 
-from raflora.common.reports.data_summary import DataSummary
-from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.system.durable import write_durably
-from raflora.worker.adapter_files.prompting import PromptDefaults
 from raflora.worker.data.arrow_files import ArrowSequence, write_arrow
-from raflora.worker.data.loading import Example, LocalData
-from raflora.worker.data.references import References
+from raflora.worker.data.loading import DataDescription, Example, LocalData
 from raflora.worker.data.site.privacy_units import Units
 from raflora.worker.data.site.record_keys import KeyedRow
 from raflora.worker.data.site.splitting import SiteSplit
@@ -54,24 +50,8 @@ class _Stamp:
     noted: frozenset[Use] = frozenset()  # the uses that are noted there for all records of the copy
 
 
-@dataclass(frozen=True)
-class _Contents:
-    """The parts of LocalData that are not in the Arrow files."""
-
-    num_packed: int
-    class_counts: tuple[int, ...]
-    summary: DataSummary
-    preprocessing: Preprocessing | None
-    opt_outs: str
-    notes: tuple[str, ...]
-    identifiers: tuple[str, ...]
-    shown: tuple[tuple[str, bool], ...]
-    references: References
-    prompt_defaults: PromptDefaults | None
-
-
 _STAMP = TypeAdapter(_Stamp)
-_CONTENTS = TypeAdapter(_Contents)
+_DESCRIPTION = TypeAdapter(DataDescription)
 
 
 def key_of(settings: object, files: Iterable[Path]) -> str:
@@ -160,8 +140,9 @@ class PreparedCopy:
                 write_arrow(self.folder / f"{side}.arrow", examples)
             stored = (_stored(one, with_cells=needs_test_rows and side == "test") for one in records)
             write_arrow(self.folder / f"{side}-records.arrow", stored)
+        described = {each.name: getattr(data, each.name) for each in fields(DataDescription)}
         contents = {
-            "data": asdict(_Contents(**{each.name: getattr(data, each.name) for each in fields(_Contents)})),
+            "data": asdict(DataDescription(**described)),
             "units": [(units.records, units.groups) for units in (data.train_units, data.test_units)],
             "rule": {name: getattr(split.rule, name) for name in _CHOSEN_OF_RULE},
             "also_held": split.rule.also_held,
@@ -172,7 +153,7 @@ class PreparedCopy:
 
     def _open(self, rule: SplitRule) -> LocalData:
         contents = json.loads((self.folder / _CONTENTS_FILE).read_bytes())
-        rule = replace(rule, **contents["rule"], also_held=tuple(contents.get("also_held", ())))
+        rule = replace(rule, **contents["rule"], also_held=tuple(contents["also_held"]))
         records = [self.folder / f"{side}-records.arrow" for side in _SIDES]
         train, test = (ArrowSequence(path, _restored) for path in records)
         train_units, test_units = (
@@ -187,7 +168,7 @@ class PreparedCopy:
             test_units=test_units,
             split=SiteSplit(train, test, rule, **contents["split"]),
             store=self,
-            **vars(_CONTENTS.validate_python(contents["data"])),
+            **vars(_DESCRIPTION.validate_python(contents["data"])),
         )
         _log_again(contents["events"])
         return data
