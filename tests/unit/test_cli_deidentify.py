@@ -229,9 +229,9 @@ def test_an_interrupted_run_leaves_no_result_and_goes_on_where_it_stopped(classi
     job = run.Job(open_input(DataConfig(train=source), (), offline=True), Path("clean.jsonl"), Path("new.secret"))
     counting = Counting("tiny", classifier, torch.device("cpu"))
     with pytest.raises(KeyboardInterrupt):
-        run.deidentify(job, run.check(job), [counting], interrupted)
+        run.deidentify(job, run.check(job, lambda rows, *_: rows), [counting], interrupted)
     assert (counting.num_texts, job.out.exists()) == (2, False)
-    run.deidentify(job, run.check(job), [counting])
+    run.deidentify(job, run.check(job, lambda rows, *_: rows), [counting], lambda rows, *_: rows)
     assert counting.num_texts == 4
     assert b"Zork" not in job.out.read_bytes() + (PRIVATE / "predictions").read_bytes()
 

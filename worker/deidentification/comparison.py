@@ -6,7 +6,7 @@ The tables are in a temporary database without a name, so memory hardly grows an
 import sqlite3
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
@@ -111,7 +111,9 @@ class Comparison:
     def shared(self) -> dict[str, SharedValue]:
         """The organization's values by their keys."""
         found = {}
-        for key, count in sorted(self._frequent(), key=lambda each: self.candidates.meanings[each[0]] is not Kind.NAME):
+        query = "SELECT key, COUNT(*) AS records FROM sightings GROUP BY key HAVING records >= ?"
+        frequent = self._database.execute(query, (SEVERAL,)).fetchall()
+        for key, count in sorted(frequent, key=lambda each: self.candidates.meanings[each[0]] is not Kind.NAME):
             query = "SELECT content FROM sightings WHERE key = ? ORDER BY lot LIMIT ?"
             sample = [_SIGHTING.validate_json(row[0]) for row in self._database.execute(query, (key, _SAMPLE))]
             if is_shared(sample, count, self._usage, self._lexicon):
@@ -159,10 +161,6 @@ class Comparison:
     def _noted(self, line: int) -> list[Finding]:
         row = self._database.execute("SELECT content FROM findings WHERE line = ?", (line,)).fetchone()
         return _FINDINGS.validate_json(row[0]) if row else []
-
-    def _frequent(self) -> Iterator[tuple[str, int]]:
-        query = "SELECT key, COUNT(*) AS records FROM sightings GROUP BY key HAVING records >= ?"
-        yield from self._database.execute(query, (SEVERAL,)).fetchall()
 
     @cached_property
     def _full_names(self) -> Phrases[Kind]:

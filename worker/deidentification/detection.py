@@ -57,7 +57,7 @@ def find_identifiers(
     text = document.content
     words = Words(text)
     lexicon = lexicon_of(search.locale)
-    kept = _kept_ranges(words, search.kept)
+    kept = sorted((start, end) for start, end, _ in search.kept.find(words))
     quantities = quantity_cells(text)
 
     def unkept(findings: Iterable[Finding]) -> list[Finding]:
@@ -177,10 +177,6 @@ def _name_keys(name: str) -> Iterator[str]:
         singles += [re.sub("['-]", "", each) for each in name.split() if re.fullmatch(r"\w+['-]\w\w+", each)]
     yield from map(key_of, singles)
     yield from (key_of(" ".join(each)) for each in (parts, parts[::-1]) if parts[1:])
-
-
-def _kept_ranges(words: Words, kept: Phrases[bool]) -> list[tuple[int, int]]:
-    return sorted((start, end) for start, end, _ in kept.find(words))
 
 
 def _unkept(findings: Iterable[Finding], text: str, kept: Sequence[tuple[int, int]]) -> Iterator[Finding]:

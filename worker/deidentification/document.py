@@ -43,6 +43,10 @@ class Document:
         """Return where a text stands in the document."""
         return self._parts[index].start, self._parts[index].end
 
+    def text_at(self, index: int) -> str:
+        """Return a text in its plain form."""
+        return self._parts[index].text.plain
+
     def index_at(self, position: int) -> int:
         """Return the index of the text at or before a position."""
         return max(0, bisect_right(self._starts, position) - 1)

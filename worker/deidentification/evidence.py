@@ -1,7 +1,7 @@
 """What one record shows of whose a value is: who says it first, in which words, and to whom. All of it is pure."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from raflora.worker.data.hold_out import text_fingerprint
@@ -114,7 +114,8 @@ def mentions_in(
 
 def subject_of(record: OpenedRecord, mentions: Sequence[Mention], lexicon: Lexicon) -> Subject:
     """Return the marks by which two records can be told to be about one person."""
-    asked = "\n".join(_texts_of(record, Side.PERSON)) or record.document.content
+    said = (record.document.text_at(index) for index, turn in enumerate(record.turns) if turn.side is Side.PERSON)
+    asked = "\n".join(said) or record.document.content
     found = [each for each in mentions if each.is_found]
     given = [each.key for each in found if each.is_given and each.kind not in (Kind.NAME, Kind.DATE)]
     return Subject(
@@ -129,7 +130,7 @@ def subject_of(record: OpenedRecord, mentions: Sequence[Mention], lexicon: Lexic
 
 def _question_before(record: OpenedRecord, answer: Turn) -> str:
     asked = [(turn, index) for index, turn in enumerate(record.turns) if turn.side is Side.PERSON and turn < answer]
-    return record.document.content[slice(*record.document.range_of(max(asked)[1]))][-_QUESTION:] if asked else ""
+    return record.document.text_at(max(asked)[1])[-_QUESTION:] if asked else ""
 
 
 def _asks_about_somebody(question: str, lexicon: Lexicon) -> bool:
@@ -140,10 +141,3 @@ def _asks_about_somebody(question: str, lexicon: Lexicon) -> bool:
         if key in _PERSON_WORDS or is_unknown:
             return True
     return _ASKS_FOR_A_PERSON.search(question) is not None
-
-
-def _texts_of(record: OpenedRecord, side: Side) -> Iterator[str]:
-    document = record.document
-    for index, turn in enumerate(record.turns):
-        if turn.side is side:
-            yield document.content[slice(*document.range_of(index))]

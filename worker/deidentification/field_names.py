@@ -46,8 +46,6 @@ def names_role(name: str) -> bool:
 def kind_of_value(name: str, value: str) -> Kind | None:
     """Return the kind that a column's or a key's name announces, if its value can be of that kind."""
     kind = kind_of_field(name)
-    return (
-        kind
-        if kind and len(value) <= _LONGEST_FIELD and re.search(_SIGNS.get(kind, r"\d\D*\d\D*\d|\d.* \w{3}"), value)
-        else None
-    )
+    if kind is None or len(value) > _LONGEST_FIELD:
+        return None
+    return kind if re.search(_SIGNS.get(kind, r"\d\D*\d\D*\d|\d.* \w{3}"), value) else None

@@ -62,9 +62,8 @@ def _shown(example: Example) -> tuple[list[tuple[str, list[Piece]]], int]:
         else:
             ranges.append((name, start, end))
     cut = ((name, max(start, first), min(end, first + _SHOWN)) for name, start, end in ranges)
-    return [(name, list(_pieces(example, start, end))) for name, start, end in cut if start < end], max(
-        0, total - _SHOWN
-    )
+    texts = [(name, list(_pieces(example, start, end))) for name, start, end in cut if start < end]
+    return texts, max(0, total - _SHOWN)
 
 
 def _pieces(example: Example, start: int, end: int) -> Iterator[Piece]:

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 
 from raflora.worker.deidentification.dates import dates_in
-from raflora.worker.deidentification.findings import LETTER, Finding, Kind
+from raflora.worker.deidentification.findings import LETTER, Edit, Finding, Kind, edited
 from raflora.worker.deidentification.numbers import numbers_in
 
 _CAPITAL = "[A-ZÀ-ÖØ-ÞĆČĐİŁŐŘŚŞŠŹŻŽΑ-ΩА-Я]"
@@ -113,7 +113,8 @@ def pattern_findings(text: str) -> list[Finding]:
 def numbers_and_dates(text: str, *, is_personal: bool) -> list[Finding]:
     """Return those that identify by themselves, or with `is_personal` all that do in a text about a person."""
     dates = [Finding(*each.span(), Kind.DATE) for each in dates_in(text, with_partial=True)]
-    numbers = numbers_in(_blanked(text, dates), is_personal=is_personal)
+    without_dates = edited(text, [Edit(date.start, date.end, ";" * (date.end - date.start)) for date in dates])
+    numbers = numbers_in(without_dates, is_personal=is_personal)
     return [*numbers, *(date for date in dates if is_personal or is_birth_date(text, date.start))]
 
 
@@ -137,13 +138,3 @@ def _addresses(text: str) -> Iterator[Finding]:
         if number.start() >= done and (found := number_last.search(text, *around)) and found.start() < number.end():
             done = found.end()
             yield Finding(*found.span(), Kind.ADDRESS)
-
-
-def _blanked(text: str, findings: list[Finding]) -> str:
-    """Return the text with a neutral character for each one that the findings cover."""
-    pieces = []
-    done = 0
-    for finding in findings:
-        pieces += [text[done : finding.start], ";" * (finding.end - finding.start)]
-        done = finding.end
-    return "".join([*pieces, text[done:]])

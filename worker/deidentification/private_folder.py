@@ -129,11 +129,8 @@ def forget_opt_outs(folder: Path, data: DataConfig) -> list[Path]:
     digest = content_digest(str(data.opt_out)).encode()
     if not originals.exists():
         return texts_in_folder(folder)
-    if (
-        applied.exists()
-        and applied.read_bytes() == digest
-        and applied.stat().st_mtime_ns > originals.stat().st_mtime_ns
-    ):
+    is_same_list = applied.exists() and applied.read_bytes() == digest
+    if is_same_list and applied.stat().st_mtime_ns > originals.stat().st_mtime_ns:
         return []
     try:
         gone = listed_among(list(dict.fromkeys(one.person for one in read_originals(folder))), data)

@@ -48,10 +48,9 @@ class Replacer:
             if not comparison.has_findings:
                 yield from ((row, None, ReplacedRecord(row.values)) for row in rows("copying"))
                 return
-            for line, row in enumerate(
-                rows("comparing the records") if comparison.candidates.meanings else (), start=1
-            ):
-                comparison.compare(line, opened(row, self.columns(row)))
+            if comparison.candidates.meanings:
+                for line, row in enumerate(rows("comparing the records"), start=1):
+                    comparison.compare(line, opened(row, self.columns(row)))
             tally.shared = list(comparison.shared.values())
             for line, (record, predictions) in enumerate(self._predicted(rows("replacing identifiers")), start=1):
                 findings, known = comparison.findings(line, record, predictions)

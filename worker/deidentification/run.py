@@ -8,7 +8,7 @@ import hashlib
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -64,12 +64,7 @@ class Checked:
     unsearched: Mapping[str, int]  # the kept columns that seem to hold identifiers, and in how many records
 
 
-def untracked(rows: Iterable[Row], _doing: str, _total: int | None) -> Iterable[Row]:
-    """Show no progress."""
-    return rows
-
-
-def check(job: Job, track: Track = untracked) -> Checked:
+def check(job: Job, track: Track) -> Checked:
     """Read every record, and write nothing. Raises ConfigError or DataError if the job cannot be done."""
     _check_paths(job)
     names: dict[str, None] = {}
@@ -85,11 +80,11 @@ def check(job: Job, track: Track = untracked) -> Checked:
     return Checked(count, list(names), num_with_images, unsearched)
 
 
-def deidentify(job: Job, checked: Checked, classifiers: Sequence[Classifier], track: Track = untracked) -> Report:
+def deidentify(job: Job, checked: Checked, classifiers: Sequence[Classifier], track: Track) -> Report:
     """Write the records, the originals and the page. Raises ConfigError or DataError."""
     folder = private_folder.private_folder_of(job.out)
     with ExitStack() as stack:
-        stack.enter_context(_locked(folder, job.out))
+        _lock(folder, job.out, stack)
         if is_new_secret := not job.secret_file.exists():
             private_folder.create_secret(job.secret_file)
         secret = private_folder.read_secret(job.secret_file)
@@ -140,24 +135,18 @@ def _check_paths(job: Job) -> None:
         private_folder.read_secret(job.secret_file)
 
 
-@contextmanager
-def _locked(folder: Path, out: Path) -> Iterator[None]:
-    """Create the private folder, keep other runs out of it, and leave no partial file."""
+def _lock(folder: Path, out: Path, stack: ExitStack) -> None:
+    """Create the private folder, and keep other runs out of it until `stack` closes, which leaves no partial file."""
     folder.mkdir(0o700, exist_ok=True)
     folder.chmod(0o700)
     descriptor = os.open(folder, os.O_RDONLY)
+    stack.callback(os.close, descriptor)
     try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise ConfigError(f"--out {out}: another `raflora deidentify` is writing it") from None
-        try:
-            yield
-        finally:
-            sweep_parts(folder)
-            sweep_parts(out.parent, out.name)
-    finally:
-        os.close(descriptor)
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise ConfigError(f"--out {out}: another `raflora deidentify` is writing it") from None
+    stack.callback(sweep_parts, out.parent, out.name)
+    stack.callback(sweep_parts, folder)
 
 
 def _mode_like(files: Iterable[Path]) -> int:
