@@ -95,7 +95,7 @@ def test_one_token_that_changes_the_meaning_lowers_the_headline(kind, script):
 )
 def test_another_spelling_is_wholly_right(reference, answer):
     assert grade((reference,), answer=answer).exact_match == 1
-    assert grade((reference,), answer=answer, is_cut=True) == Grade()
+    assert grade((reference,), answer=None) == Grade()
 
 
 @pytest.mark.parametrize(

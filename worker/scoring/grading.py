@@ -26,9 +26,9 @@ def site_metric(references: Sequence[str], wanted: str = "") -> str:
     return headline_metric(num_free_texts=num_free, num_records=len(references))
 
 
-def grade(accepted: Accepted, *, answer: str, is_cut: bool = False) -> Grade:
-    """Grade an answer by every metric. One that was cut scores 0, because its rest could say anything."""
-    if is_cut:
+def grade(accepted: Accepted, *, answer: str | None) -> Grade:
+    """Grade an answer by every metric. One that was cut is None and scores 0, because its rest could say anything."""
+    if answer is None:
         return Grade()
     return Grade(
         exact_match=score(EXACT_MATCH, accepted, answer),

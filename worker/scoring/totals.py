@@ -103,7 +103,7 @@ def _graded(record: AnsweredRecord, metric: str, *, counts_fields: bool) -> Grad
 
 
 def _mean_grade(answers: Sequence[tuple[Accepted, str | None]]) -> Grade:
-    grades = [Grade() if text is None else grade(accepted, answer=text) for accepted, text in answers]
+    grades = [grade(accepted, answer=text) for accepted, text in answers]
     forms = [each for each, (accepted, _) in zip(grades, answers, strict=True) if has_fields(accepted)] or grades
     return Grade(
         exact_match=fmean(each.exact_match for each in grades),
