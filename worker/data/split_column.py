@@ -100,11 +100,8 @@ class SplitColumn:
 
     def _remember_folders(self, row: Row) -> None:
         for name in (self._config.image_column, self._config.audio_column):
-            if (
-                isinstance(cell := row.values.get(name), str)
-                and len(cell) <= _MAX_PATH
-                and (split := split_in_path(cell))
-            ):
+            cell = row.values.get(name)
+            if isinstance(cell, str) and len(cell) <= _MAX_PATH and (split := split_in_path(cell)):
                 self._folders[name].add(split)
 
     def _remember(self, cells: Iterable[tuple[str, str]]) -> None:

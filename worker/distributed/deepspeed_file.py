@@ -16,10 +16,8 @@ from raflora.worker.distributed.options import ExternalSection, LaunchOptions, Z
 BLOCK = "deepspeed_config"
 AUTO = "auto"
 _FEDERATION_KEYS = ("train_batch_size", "gradient_accumulation_steps", "gradient_clipping", "optimizer", "scheduler")
-_BUILT_IN_TYPES = (
-    "AdamW",
-    "WarmupLR",
-)  # the trainer's optimizer and schedule: a constant learning rate after a warm-up
+# The trainer's optimizer and schedule: a constant learning rate after a warm-up.
+_BUILT_IN_TYPES = ("AdamW", "WarmupLR")
 _WITHOUT_EFFECT = frozenset(
     {"steps_per_print", "wall_clock_breakdown", "memory_breakdown", "dump_state", "flops_profiler", "comms_logger"}
     | {"tensorboard", "wandb", "comet", "csv_monitor", "checkpoint", "activation_checkpointing", "disable_allgather"}

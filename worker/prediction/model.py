@@ -64,9 +64,9 @@ def verified_folder(exported: ExportedModel) -> Path:
     device_of(exported.base)  # reports a missing GPU before anything is downloaded
     try:
         folder = resolve_folder(exported.base)
-        wanted = exported.base_model_digest
     except ModelError as error:
         raise ModelError(f"base model {error}; name its folder or Hub ID with --model") from None
+    wanted = exported.base_model_digest
     if exported.adapter is not None and wanted and (found := digest_of_weights(folder)) != wanted:
         raise ModelError(
             f"{exported.base.path}: is not the base model of {exported.adapter}: its weights have the digest {found}, "

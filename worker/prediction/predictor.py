@@ -27,12 +27,7 @@ from raflora.worker.data.records.image_records import CallerRow
 from raflora.worker.data.records.labels import Labels
 from raflora.worker.prediction.classes import Classifier, ClassRecords
 from raflora.worker.prediction.compared import ComparedRecord
-from raflora.worker.prediction.model import (
-    ExportedModel,
-    InferenceModel,
-    load_for_inference,
-    verified_folder,
-)
+from raflora.worker.prediction.model import ExportedModel, InferenceModel, load_for_inference, verified_folder
 from raflora.worker.prediction.records import (
     TaskRecords,
     check_record,
@@ -109,12 +104,8 @@ class Inference:
             from raflora.worker.trainer.tasks.language.tokens import Tokens  # noqa: PLC0415
 
             is_plain = not self.config.chat and self.config.prompt_template == DataConfig().prompt_template
-            return AnswerRecords(
-                Tokens(tokenizer_in(self._folder), self._folder),
-                self.config,
-                continues_text=is_plain,
-                defaults=defaults,
-            )
+            tokens = Tokens(tokenizer_in(self._folder), self._folder)
+            return AnswerRecords(tokens, self.config, continues_text=is_plain, defaults=defaults)
         if self.spec.target is Target.TAGS:
             from raflora.worker.prediction.entities import EntityRecords  # noqa: PLC0415
             from raflora.worker.trainer.tasks.entities.recognition import EntityPreparation  # noqa: PLC0415

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
@@ -136,7 +136,7 @@ def _advice(row: Row, key: str, config: DataConfig) -> str:
 
 def _image_rows(path: Path, config: DataConfig) -> Iterator[Row]:
     """Yield the images directly in a folder without labels, then those in its subfolders, which name their class."""
-    blank = Row("", path if path.is_dir() else path.parent, {})
+    folder = path if path.is_dir() else path.parent
     found: list[tuple[Path, Mapping[str, str]]] = [(path, {})]
     if path.is_dir():
         found = [(each, {}) for each in sorted(path.iterdir()) if each.is_file() and is_image(each)]
@@ -148,5 +148,4 @@ def _image_rows(path: Path, config: DataConfig) -> Iterator[Row]:
             below = []
         found += [(each, {config.label_column: ClassName(name)}) for each, name in below]
     for image, label in found:
-        name = image.relative_to(blank.folder).as_posix()
-        yield replace(blank, where=str(image), values={config.image_column: name, **label})
+        yield Row(str(image), folder, {config.image_column: image.relative_to(folder).as_posix(), **label})

@@ -37,7 +37,7 @@ def csv_rows(path: Path, columns: Columns) -> Iterator[Row]:
     """Yield the rows of a CSV or TSV file. Raises DataError, or the errors of raflora.common.text.text_files."""
     csv.field_size_limit(_MAX_CELL_CHARACTERS)
     with open_text(path, newline="") as file:
-        dialect = _detect_dialect(file, columns, "\t" if ".tsv" in path.name.lower() else "")
+        dialect = _detect_dialect(file, columns, path)
         is_unquoted = dialect.separator == "\t" and _is_unquoted(file)
         reader = csv.reader(
             _from_start(file, dialect.lines_before),
@@ -75,7 +75,7 @@ def csv_rows(path: Path, columns: Columns) -> Iterator[Row]:
 def csv_lines(path: Path, columns: Columns) -> Iterator[Line]:
     """Yield every line of a CSV, TSV or text file, including any title and header. Raises like `csv_rows`."""
     with open_text(path, newline="") as file:
-        dialect = _detect_dialect(file, columns, "\t" if ".tsv" in path.name.lower() else "")
+        dialect = _detect_dialect(file, columns, path)
         reader = csv.reader(_from_start(file, dialect.lines_before), delimiter=dialect.separator, skipinitialspace=True)
         try:
             for cells in reader:
@@ -123,7 +123,7 @@ def _fitted(cells: Sequence[str], dialect: _Dialect, where: str) -> Sequence[str
     return [*cells[:width], *[""] * (width - len(cells))]
 
 
-def _detect_dialect(file: TextIO, columns: Columns, preferred: str) -> _Dialect:
+def _detect_dialect(file: TextIO, columns: Columns, path: Path) -> _Dialect:
     """Detect the layout of a file.
 
     The separator that yields the most requested columns wins. On a tie, the separator that splits the header and the
@@ -133,6 +133,7 @@ def _detect_dialect(file: TextIO, columns: Columns, preferred: str) -> _Dialect:
     if first.startswith(_JSON):
         raise NoText("not CSV, but JSON; give it the extension .json")
     named = _SEPARATOR_LINE.fullmatch(first)
+    preferred = "\t" if ".tsv" in path.name.lower() else ""
     separators = named[1] if named else preferred + _SEPARATORS
     samples = {each: _beginning(file, each, int(named is not None)) for each in separators}
     headers = {each: header_in(records, columns) for each, records in samples.items()}

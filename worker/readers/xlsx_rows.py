@@ -82,10 +82,8 @@ def xlsx_rows(source: Path, columns: Columns) -> Iterator[Row]:
                         f"{where}: is hidden or filtered out, so it is unclear whether it may be used; clear the "
                         "filter and unhide all rows, or copy the visible rows to a new workbook"
                     )
-                cells = [
-                    cell if title else cells[n]
-                    for n, (cell, title) in enumerate(zip(_spread(line, width), titles, strict=True))
-                ]
+                spread = _spread(line, width)
+                cells = [spread[n] if title else cells[n] for n, title in enumerate(titles)]
                 yield Row(where, path.parent, dict(zip(names, cells, strict=True)))
 
 
@@ -262,11 +260,8 @@ def _merged_and_unsaved(book: Any, content: bytes) -> tuple[dict[int, list[tuple
         merged.setdefault(top, []).append((range(left - 1, right), bottom))
     formulas = [(cell, result) for cell, result in _FORMULA.findall(content) if b'"str"' not in cell or result]
     # XlsxWriter, which pandas uses, saves 0 for every formula and asks Excel to recalculate.
-    is_stale = {result for _, result in formulas} == {b"0"} and any(
-        b'fullCalcOnLoad="1"' in book._archive.read(name)
-        for name in book._archive.namelist()
-        if name == "xl/workbook.xml"
-    )
+    are_zeros = {result for _, result in formulas} == {b"0"} and "xl/workbook.xml" in book._archive.namelist()
+    is_stale = are_zeros and b'fullCalcOnLoad="1"' in book._archive.read("xl/workbook.xml")
     cells = b" ".join(cell for cell, result in formulas if is_stale or not result)
     return merged, {reference.decode() for reference in _REFERENCE.findall(cells)}
 

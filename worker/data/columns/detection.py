@@ -12,6 +12,7 @@ from typing import Any
 from raflora.common.errors import ConfigError
 from raflora.common.lora.target_range import target_range
 from raflora.common.tasks import SEQ2SEQ, Input, Target
+from raflora.common.text.formatting import first_few
 from raflora.common.text.languages import spelling_among
 from raflora.worker.config import DataConfig
 from raflora.worker.data.columns import contents
@@ -518,7 +519,8 @@ def _ambiguity(table: Table, found: Sequence[str], *, are_indices: bool, has_ind
             f"data: columns {listed} seem to mark one class each; give them the names of the federation's classes "
             f"({', '.join(table.labels)}) in the file's first row, or set data.label_column if one holds class indices"
         )
-    indices = f" (numbers are read as {_index_meanings(table.labels)})" if has_indices else ""
+    meanings = [f"{number} = {label}" for number, label in enumerate(table.labels)]
+    indices = f" (numbers are read as {first_few(meanings, 3)})" if has_indices else ""
     choices = " or ".join(setting("label_column", name) for name in found)
     return f"data: columns {listed} each contain classes{indices}; choose one: {choices}"
 
@@ -532,10 +534,6 @@ def _class_candidates(table: Table, names: Sequence[str], *, by_index: bool) -> 
         return bool(cells) and all(classes.named_by(cell, may_be_place=by_index) is not None for cell in cells)
 
     return [name for name in names if holds_classes(name)]
-
-
-def _index_meanings(labels: Sequence[str]) -> str:
-    return ", ".join(f"{number} = {label}" for number, label in enumerate(labels[:3])) + (", ..." if labels[3:] else "")
 
 
 def _check_nearest(table: Table, names: Sequence[str]) -> None:

@@ -12,6 +12,7 @@ from decimal import Decimal
 from os.path import commonprefix
 from typing import Any
 
+from raflora.common.text.formatting import first_few
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.decoding import decoded
 from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal, replace_surrogates
@@ -77,7 +78,7 @@ def choices_of(row: Row, config: DataConfig) -> Choices:
     else:
         right = indexed if named is None else named
     if right is None:
-        shown = ", ".join(map(repr, texts[:_SHOWN])) + (", ..." if len(texts) > _SHOWN else "")
+        shown = first_few(list(map(repr, texts)), _SHOWN)
         raise DataError(
             f"{row.where}: column {config.answer_column!r} holds {answer!r:.80}, which is none of the {len(texts)} "
             f"choices ({shown}); its text, its letter (A is the first) or its number (0 is the first) is expected"

@@ -54,13 +54,8 @@ def _answer_keys(row: Row, table: Table) -> Iterator[int]:
     cells = row.values
     turns = history_turns(cells[HISTORY]) if HISTORY in cells else []
     if table.answers:
-        turns = [
-            *turns,
-            *(
-                turns_in(cells.get(config.prompt_column))[-1:]
-                or [{"role": USER, "content": cells.get(config.prompt_column)}]
-            ),
-        ]
+        prompt = cells.get(config.prompt_column)
+        turns = [*turns, *(turns_in(prompt)[-1:] or [{"role": USER, "content": prompt}])]
     cell = cells.get(next(iter(table.answers), config.messages_column))
     # The same question about another image or context may well have the same short answer.
     beside = (*image_columns(config), config.context_column, *config.option_columns)
