@@ -44,7 +44,7 @@ from raflora.worker.trainer.model.base_model import (
     weight_files,
 )
 from raflora.worker.trainer.model.core import live_cores, put_core
-from raflora.worker.trainer.model.core_with_slice import Removable, add_cores, freeze_cores, set_drift, trained_cores
+from raflora.worker.trainer.model.core_with_slice import CoreBeside, Removable, freeze_cores, set_drift, trained_cores
 from raflora.worker.trainer.model.host_factors import HostFactor
 from raflora.worker.trainer.model.placement import place_offloaded
 from raflora.worker.trainer.model.precision import overflows, with_gpu_dtype
@@ -258,9 +258,17 @@ def put_lora(
     base: Any, targets: Sequence[str], heads: Sequence[str], rank: int, adapter_name: str = _NAME
 ) -> PeftModel:
     """Add LoRA to the target layers, modifying `base` in place, and return the PEFT model."""
-    # If only some layers are transposed, PEFT detects them itself and warns.
-    transposed = all(is_transposed(base.get_submodule(name)) for name in targets)
-    lora = _lora_config(targets, heads, rank, fan_in_fan_out=transposed)
+    # No task type: PEFT would add heads to modules_to_save by itself.
+    lora = LoraConfig(
+        r=rank,
+        lora_alpha=rank,
+        lora_dropout=0.0,
+        bias="none",
+        # If only some layers are transposed, PEFT detects them itself and warns.
+        fan_in_fan_out=all(is_transposed(base.get_submodule(name)) for name in targets),
+        target_modules=list(targets),
+        modules_to_save=list(heads) or None,
+    )
     live: PeftModel = get_peft_model(base, lora, adapter_name=adapter_name)
     return live
 
@@ -322,7 +330,8 @@ def write_adapter(
     while model.remainder:
         model.remainder.pop().remove()
     freeze_cores(layers)
-    _add_frozen_part(model, adapter, remainder, drift, has_extra_core=has_extra_core)
+    if has_extra_core or remainder:
+        _add_frozen_part(model, adapter, remainder, drift, has_extra_core=has_extra_core)
 
 
 def _add_frozen_part(
@@ -331,17 +340,15 @@ def _add_frozen_part(
     """Hooks are recorded layer by layer, so that they can be removed even if memory runs out in between."""
     layers = model.layers
     name = model.adapter_name
+    to = model.device, computing_dtype(model.live)
     if has_extra_core:
-        to = (model.device, computing_dtype(model.live))
+        core_beside = partial(CoreBeside, adapter_name=name, to=to, is_token_layer=model.is_token_layer)
         for key, own in adapter.modules.items():
-            model.remainder += add_cores(
-                layers, {key: own}, remainder, adapter_name=name, to=to, is_token_layer=model.is_token_layer
-            )
+            model.remainder.append(core_beside(key, layers[key], own, remainder.get(key)))
         set_drift(layers, drift)
-    elif remainder:
-        dtype = computing_dtype(model.live)
+    else:
         for key, rest in remainder.items():
-            model.remainder += add_remainder(layers, {key: rest}, name, device=model.device, dtype=dtype)
+            model.remainder.append(add_remainder(layers[key], rest, name, to))
 
 
 def add_reference(model: LiveAdapter, adapter: Adapter, *, scaling: float, remainder: Remainder) -> list[Any]:
@@ -354,8 +361,8 @@ def add_reference(model: LiveAdapter, adapter: Adapter, *, scaling: float, remai
         whole = with_remainder(Factors(own.lora_A, own.lora_B * np.float32(scaling)), remainder.get(name))
         if (used := whole.lora_B.any(axis=0)).any():  # a warm start fills only as many ranks as its adapter has
             factors[name] = Factors(whole.lora_A[used], whole.lora_B[:, used])
-    dtype = computing_dtype(model.live)
-    return add_remainder(model.layers, factors, model.adapter_name, device=model.device, dtype=dtype, is_reference=True)
+    add = partial(add_remainder, adapter_name=model.adapter_name, to=(model.device, computing_dtype(model.live)))
+    return [add(model.layers[name], each, is_reference=True) for name, each in factors.items()]
 
 
 def read_adapter(model: LiveAdapter) -> Adapter:
@@ -428,22 +435,7 @@ def freeze_token_layers(model: LiveAdapter) -> list[nn.Parameter]:
 
 
 def _labels_of(base: Any, ordered: tuple[str, ...]) -> tuple[str, ...]:
-    if ordered:
-        return ordered
-    return tuple(str(label) for _, label in sorted(base.config.id2label.items()))
-
-
-def _lora_config(targets: Sequence[str], heads: Sequence[str], rank: int, *, fan_in_fan_out: bool) -> LoraConfig:
-    # No task type: PEFT would add heads to modules_to_save by itself.
-    return LoraConfig(
-        r=rank,
-        lora_alpha=rank,
-        lora_dropout=0.0,
-        bias="none",
-        fan_in_fan_out=fan_in_fan_out,
-        target_modules=list(targets),
-        modules_to_save=list(heads) or None,
-    )
+    return ordered or tuple(str(label) for _, label in sorted(base.config.id2label.items()))
 
 
 def lora_layers(live: PeftModel) -> dict[str, Any]:

@@ -21,11 +21,11 @@ from raflora.common.lora.drift import Drift
 from raflora.common.lora.remainder import Remainder
 from raflora.common.recipe.versions import Recipe
 from raflora.worker.trainer.model.fused_core import FusedCore, InputObserver
+from raflora.worker.trainer.model.remainder import DeviceAndDtype, add_product, to_tensor
 
 _PLACE = "beside"  # the name of the submodule on the PEFT layer
 _CALL_VARIANTS = ("Linear", "Linear4bit", "Linear8bitLt")  # other layers of PEFT may ignore `lora_variant`
 
-DeviceAndDtype: TypeAlias = tuple[torch.device, torch.dtype]
 
 
 class Removable(Protocol):
@@ -54,13 +54,9 @@ class CoreBeside:
         *,
         adapter_name: str,
         to: DeviceAndDtype,
-        is_token_layer: Callable[[str], bool] = lambda _: True,
+        is_token_layer: Callable[[str], bool],
     ) -> None:
         """Attach the core matrix to `layer`. `own` is the rank slice, and `rest` is its remainder."""
-
-        def to_tensor(matrix: Array) -> torch.Tensor:
-            return torch.from_numpy(np.array(matrix, order="C")).to(*to)  # copied because torch needs a writable array
-
         full = with_remainder(own, rest)
         units = directions_of(name, full)
         strengths = strengths_of(full)
@@ -69,9 +65,9 @@ class CoreBeside:
         self._layer = layer
         self._is_fused = False
         self._adapter_name = adapter_name
-        self._into = to_tensor(units.lora_A)
-        self._out = to_tensor(units.lora_B)
-        self._frozen = to_tensor(np.diag(strengths))
+        self._into = to_tensor(units.lora_A, to)
+        self._out = to_tensor(units.lora_B, to)
+        self._frozen = to_tensor(np.diag(strengths), to)
         self._is_token_layer = is_token_layer
         self._observe: InputObserver | None = None
         self.parameter = place_core(layer, units.rank, to[0])
@@ -124,10 +120,7 @@ class CoreBeside:
         hidden = self._mixed(shared)
         if self._observe is not None and hidden.requires_grad:
             hidden.register_hook(partial(self._observe, shared.detach()))  # type: ignore[no-untyped-call]
-        if output.dtype != hidden.dtype:
-            return output + functional.linear(hidden, self._out).to(output.dtype)
-        added = torch.addmm(output.flatten(0, -2), hidden.flatten(0, -2), self._out.T)
-        return added.view(output.shape)
+        return add_product(output, hidden, self._out)
 
     def _mixed(self, shared: torch.Tensor) -> torch.Tensor:
         """Apply the remainder's strengths and the core. In float16, the core's gradient would overflow."""
@@ -137,28 +130,6 @@ class CoreBeside:
             return functional.linear(shared.float(), self._frozen.float() + self.effective_core).half()
 
 
-def add_cores(
-    layers: Mapping[str, Any],
-    own: Mapping[str, Factors],
-    remainder: Remainder,
-    *,
-    adapter_name: str,
-    to: DeviceAndDtype,
-    is_token_layer: Callable[[str], bool] = lambda _: True,
-) -> list[Removable]:
-    """Add the remainder and a trainable core matrix to each PEFT layer of the slice `own`, and return the handles."""
-    return [
-        CoreBeside(
-            name,
-            layers[name],
-            factors,
-            remainder.get(name),
-            adapter_name=adapter_name,
-            to=to,
-            is_token_layer=is_token_layer,
-        )
-        for name, factors in own.items()
-    ]
 
 
 @contextmanager
