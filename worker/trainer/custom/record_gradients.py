@@ -85,15 +85,12 @@ class RecordGradients:
             raise self._stateful_error()
 
     def _check_batch_independence(self, model: Any) -> None:
-        hook = self._trainer.model.register_forward_pre_hook(_without_dropout)  # dropout differs in every batch
-        try:
+        with self._trainer.model.register_forward_pre_hook(_without_dropout):  # dropout differs in every batch
             separate = torch.stack([self._flat_gradient(model, number) for number in (0, len(self) - 1)])
             batched = self._flat_gradient(model, 0, len(self) - 1)
             if _unexplained(batched, separate) <= _MAX_UNEXPLAINED:
                 return
             is_random = _differ(separate[0], self._flat_gradient(model, 0, seed_offset=1))
-        finally:
-            hook.remove()
         if not is_random:
             raise NotPrivate(
                 f"policy.privacy: the loss of {type(self._trainer).__name__} compares the records of a batch with each "

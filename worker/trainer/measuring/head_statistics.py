@@ -97,9 +97,6 @@ def _remaining_batches(
 @contextmanager
 def features_as_logits(model: AdaptedModel, layer: OutputLayer) -> Iterator[None]:
     """Switch LoRA off and make the output layer return its input, which the model then pools as it pools logits."""
-    hook = output_module(model, layer).register_forward_hook(lambda _layer, inputs, _logits: inputs[0])
-    try:
-        with adapters_off(model.live):
-            yield
-    finally:
-        hook.remove()
+    output = output_module(model, layer)
+    with output.register_forward_hook(lambda _layer, inputs, _logits: inputs[0]), adapters_off(model.live):
+        yield

@@ -40,11 +40,6 @@ class Layers:
     frozen: Sequence[nn.Module]
     above: Sequence[nn.Module]
 
-    @property
-    def first(self) -> nn.Module:
-        """The first trained layer."""
-        return self.above[0]
-
 
 def list_of_layers(base: nn.Module, names: Sequence[str]) -> str:
     """Return the name of the outermost layer list that holds the most of `names`. Raises ModelError if none does."""
@@ -102,16 +97,13 @@ def _frozen_states(model: AdaptedModel, inputs: Mapping[str, Any]) -> NDArray[np
     def stop(_: nn.Module, given: tuple[Any, ...]) -> None:
         raise _StopForward(given[0])
 
-    handle = layers_of(model).first.register_forward_pre_hook(stop)
     on_device = {key: value.to(model.device) for key, value in inputs.items() if key != "labels"}
     try:
-        with evaluation_mode(model.live):
+        with layers_of(model).above[0].register_forward_pre_hook(stop), evaluation_mode(model.live):
             model.live(**on_device)
     except _StopForward as reached:
         states: NDArray[np.float32] = reached.states.float().cpu().numpy()
         return states
-    finally:
-        handle.remove()
     raise ModelError(f"{type(model.base).__name__}: its layers do not run in order, so their outputs cannot be cached")
 
 

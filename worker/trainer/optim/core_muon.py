@@ -64,32 +64,3 @@ class CoreStep(TrainerCallback):
             group["lr"] = rate
 
 
-@contextmanager
-def muon_for_cores(
-    trainer: Any,
-    model: torch.nn.Module,
-    plan: TrainingPlan,
-    full_loss: float = 0.0,
-    *,
-    is_squared_error: bool = False,
-    whitening: Whitening | None = None,
-    slows_slice: bool = False,
-) -> Iterator[list[Resumable]]:
-    """Within the context, make the Trainer take `CoreStep`s, if the model has core matrices and the plan has Muon.
-
-    `full_loss` and `is_squared_error` are those of `Damping`. Without `slows_slice`, the Trainer's learning rate is
-    already that of the slice. Yields the parts that a checkpoint must hold.
-    """
-    cores = named_cores(model) if plan.muon_step else {}
-    if not cores:
-        yield []
-        return
-    muon = Muon(cores, plan.recipe, Damping(full_loss, is_squared_error), whitening)
-    rate = slice_rate(plan.recipe, corrects_drift=plan.corrects_drift) if slows_slice else 1.0
-    step = CoreStep(trainer, plan, muon, rate=rate)
-    with ExitStack() as stack:
-        stack.enter_context(with_callback(trainer, step))
-        drift = stack.enter_context(corrected_drift(trainer, model))
-        stack.enter_context(override_attributes(trainer, {"training_step": step.training_step}))
-        stack.enter_context(override_attributes(trainer.args, {"max_grad_norm": 0.0}))  # the step clips
-        yield [muon, drift]

@@ -35,11 +35,8 @@ def adjusted_logits(
     counts = np.asarray(class_counts, np.float64) if class_counts else _count(examples, layer.num_classes)
     overall = implied_shares(output.get_parameter("weight").detach().cpu().double().numpy())
     offsets = torch.from_numpy(_offsets(counts, overall, recipe)).to(model.device, torch.float32)
-    hook = output.register_forward_hook(lambda _layer, _inputs, logits: logits + offsets)
-    try:
+    with output.register_forward_hook(lambda _layer, _inputs, logits: logits + offsets):
         yield float(np.sum((counts / max(counts.sum(), 1.0)) ** 2) ** 2)
-    finally:
-        hook.remove()
 
 
 def _count(examples: Sequence[Example], num_classes: int) -> Numbers:

@@ -271,11 +271,8 @@ def head_on_targets(base: Any, labels: torch.Tensor) -> Iterator[torch.Tensor]:
         states, *rest = given
         return torch.cat((states[comes_next], states[-1:, -1]))[None], *rest
 
-    hook = base.get_output_embeddings().register_forward_pre_hook(keep_targets)
-    try:
+    with base.get_output_embeddings().register_forward_pre_hook(keep_targets):
         yield functional.pad(labels[:, 1:][comes_next[:, :-1]], (1, 0), value=IGNORE_INDEX)[None]
-    finally:
-        hook.remove()
 
 
 def is_padded_text(batch: Batch) -> bool:
