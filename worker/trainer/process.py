@@ -34,7 +34,7 @@ from raflora.worker.config import WorkerConfig, client_id_of
 from raflora.worker.trainer.handlers.link import AgentLink
 from raflora.worker.trainer.hub_code import refuse_hub_code
 from raflora.worker.trainer.out_of_memory import free_memory, is_out_of_memory
-from raflora.worker.trainer.progress import Progress, SendAnswer, memory_bytes
+from raflora.worker.trainer.progress import Progress, SendAnswer, memory_bytes, read_requests
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import (
     MAX_LINE_BYTES,
@@ -67,7 +67,6 @@ if TYPE_CHECKING:
     from raflora.worker.trainer.handlers.session import Session
     from raflora.worker.trainer.probed_model import ProbedModel
 
-MAX_WAITING_REQUESTS = 4  # the agent sends one request at a time, so a longer queue indicates a bug
 
 
 def run() -> NoReturn:
@@ -90,9 +89,8 @@ def main() -> int:
 
         return serve(sys.argv[-1], lambda say, stopping, group: _Trainer(say, stopping, group).answer)
     answers = _keep_stdout_for_answers()
-    requests: queue.Queue[bytes] = queue.Queue(maxsize=MAX_WAITING_REQUESTS)
     stopping = threading.Event()
-    threading.Thread(target=_read_requests, args=(sys.stdin.buffer, requests, stopping), daemon=True).start()
+    requests = read_requests(sys.stdin.buffer, stopping, exit_status=0)
 
     def say(answer: Answer) -> None:
         try:
@@ -243,17 +241,6 @@ def _keep_stdout_for_answers() -> BinaryIO:
     return answers
 
 
-def _read_requests(source: BinaryIO, requests: "queue.Queue[bytes]", stopping: threading.Event) -> None:
-    stop = to_line(Stop())
-    while line := source.readline(MAX_LINE_BYTES + 1):
-        if line == stop:
-            stopping.set()
-            continue
-        # The previous request has been answered, so a Stop that arrived too late for it must not cancel this one.
-        stopping.clear()
-        requests.put(line)
-    # Not sys.exit: the main thread may be in a training loop for hours, and there is nothing to clean up.
-    os._exit(0)
 
 
 def _config_from(text: str) -> WorkerConfig:

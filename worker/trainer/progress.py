@@ -1,21 +1,24 @@
-"""The trainer's progress reports, its check for a stop request, and device memory figures.
+"""The trainer's progress reports, its reading of requests and stops, and device memory figures.
 
 The memory functions import torch lazily; by the time that a caller has a device, torch is already loaded.
 """
 
+import os
+import queue
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, BinaryIO
 
 from raflora.common.errors import RafloraError
 from raflora.common.system.resource_limits import host_memory_bytes
-from raflora.worker.trainer_protocol import Answer, ProgressMade
+from raflora.worker.trainer_protocol import MAX_LINE_BYTES, Answer, ProgressMade, Stop, to_line
 
 if TYPE_CHECKING:
     import torch
 
 PROGRESS_SECONDS = 0.2  # minimum interval between progress reports
+MAX_WAITING_REQUESTS = 4  # the agent sends one request at a time, so a longer queue indicates a bug
 
 SendAnswer = Callable[[Answer], None]
 
@@ -50,6 +53,34 @@ class Progress:
             return
         self._reported_at = now
         self._say(ProgressMade(self._activity, step, total_steps, train_loss, reserved_bytes(self._device)))
+
+
+def read_requests(
+    source: BinaryIO, stopping: threading.Event, *, exit_status: int, on_stop: Callable[[int], None] = lambda _: None
+) -> queue.Queue[bytes]:
+    """Queue the agent's requests in a thread, which exits the process when `source` closes.
+
+    A Stop sets `stopping` at once, and calls `on_stop` with the number of its request.
+    """
+    requests: queue.Queue[bytes] = queue.Queue(maxsize=MAX_WAITING_REQUESTS)
+
+    def read() -> None:
+        stop = to_line(Stop())
+        number = 0
+        while line := source.readline(MAX_LINE_BYTES + 1):
+            if line == stop:
+                stopping.set()
+                on_stop(number)
+                continue
+            # The previous request has been answered, so a Stop that arrived too late for it must not cancel this one.
+            number += 1
+            stopping.clear()
+            requests.put(line)
+        # Not sys.exit: the main thread may be in a training loop for hours, and there is nothing to clean up.
+        os._exit(exit_status)
+
+    threading.Thread(target=read, daemon=True).start()
+    return requests
 
 
 def memory_bytes(device: "torch.device") -> int:

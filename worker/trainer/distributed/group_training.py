@@ -7,6 +7,7 @@ module is independent of the task.
 
 from collections.abc import Sequence, Set
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
 import numpy as np
@@ -15,6 +16,7 @@ from torch.utils.data import Subset
 from transformers import EvalPrediction
 
 from raflora.common.errors import InvalidRequest
+from raflora.worker.trainer.attributes import override_attributes
 from raflora.worker.trainer.distributed.group import Group
 
 _PLACEHOLDER = "raflora_no_part"  # marks a placeholder batch, which takes part in the step but contributes nothing
@@ -22,33 +24,11 @@ _PLACEHOLDER = "raflora_no_part"  # marks a placeholder batch, which takes part 
 Item = TypeVar("Item")
 
 
-class _IndexDataset:
-    """A dataset of example indices, so that a process does not prepare the examples of other processes."""
-
-    def __init__(self, count: int) -> None:
-        self._count = count
-
-    def __len__(self) -> int:
-        return self._count
-
-    def __getitem__(self, number: int) -> int:
-        return number
-
-
-class _PartCollator:
-    """A collator that receives a batch's example indices and collates only this process's part."""
-
-    def __init__(self, examples: Sequence[Any], collator: Any, group: Group, gaps: Set[int]) -> None:
-        self._examples = examples
-        self._collator = collator
-        self._group = group
-        self._gaps = gaps
-
-    def __call__(self, numbers: list[int]) -> dict[str, Any]:
-        """Collate this process's part, or a one-example placeholder if a short batch leaves it no examples."""
-        mine = [numbers[place] for place in part_of(len(numbers), self._group) if numbers[place] not in self._gaps]
-        batch: dict[str, Any] = self._collator([self._examples[number] for number in mine or numbers[:1]])
-        return batch if mine else {**batch, _PLACEHOLDER: True}
+def _collate_part(examples: Sequence[Any], collator: Any, group: Group, gaps: Set[int], numbers: list[int]) -> Any:
+    """Collate this process's part of a batch, or a one-example placeholder if a short batch leaves it no examples."""
+    mine = [numbers[place] for place in part_of(len(numbers), group) if numbers[place] not in gaps]
+    batch = collator([examples[number] for number in mine or numbers[:1]])
+    return batch if mine else {**batch, _PLACEHOLDER: True}
 
 
 class GroupSteps:
@@ -63,15 +43,10 @@ class GroupSteps:
 
     def get_train_dataloader(self) -> Any:
         """Return a data loader with the single-process batch order that yields this process's part of each batch."""
-        examples = self.train_dataset
-        collator = self.data_collator
-        self.train_dataset = _IndexDataset(len(examples))
-        self.data_collator = _PartCollator(examples, collator, self.group, self.gaps)
-        try:
+        collator = partial(_collate_part, self.train_dataset, self.data_collator, self.group, self.gaps)
+        # The loader draws indices, so that a process does not prepare the examples of other processes.
+        with override_attributes(self, {"train_dataset": range(len(self.train_dataset)), "data_collator": collator}):
             return super().get_train_dataloader()  # type: ignore[misc] # defined by the Trainer
-        finally:
-            self.train_dataset = examples
-            self.data_collator = collator
 
     def compute_loss(self, model: Any, inputs: Any, *rest: Any, **more: Any) -> Any:
         """Return this part's contribution to the mean loss of the whole batch."""

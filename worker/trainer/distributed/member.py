@@ -13,7 +13,8 @@ from typing import BinaryIO
 
 from raflora.common.errors import RafloraError
 from raflora.common.settings import LaunchContext, take_launch
-from raflora.worker.trainer.distributed.group import Group, StopRelay, join_group
+from raflora.worker.trainer.distributed.group import Group, join_group
+from raflora.worker.trainer.progress import read_requests
 from raflora.worker.trainer_protocol import MAX_LINE_BYTES, Answer, Failed, Stop, to_line
 
 _EXIT_DELAY_SECONDS = 5.0  # delay before exiting, so that process 0 can report the cause before the launcher kills it
@@ -38,7 +39,7 @@ def serve(socket_path: str, worker: Worker) -> int:
         threading.Event().wait(_EXIT_DELAY_SECONDS)
         return 1
     threading.Thread(target=watch.listen, daemon=True).start()
-    work = worker(_discard_progress, stopping, group)
+    work = worker(lambda _: None, stopping, group)  # only process 0 reports progress
     while True:
         line = group.next_request()
         watch.began()
@@ -66,11 +67,11 @@ def _serve_rank_zero(agent: socket.socket, launched: LaunchContext, worker: Work
         lines.readline(MAX_LINE_BYTES + 1)
         say(Failed(error.reason, str(error), fatal=True))
         return 1
-    requests = _Requests(lines, watch, stopping)
+    requests = read_requests(lines, stopping, exit_status=1, on_stop=watch.say)
     threading.Thread(target=watch.await_end, args=(say,), daemon=True).start()
     work = worker(say, stopping, group)
     while True:
-        line = requests.next()
+        line = requests.get()
         group.hand_out(line)
         answer = _concluded(group, work(line))
         say(answer)
@@ -85,37 +86,3 @@ def _concluded(group: Group, answer: Answer) -> Answer:
         return Failed(error.reason, str(error), fatal=True)
 
 
-class _Requests:
-    """The reader of the agent's socket: it forwards a Stop immediately, queues requests, and exits on disconnect."""
-
-    def __init__(self, lines: BinaryIO, watch: StopRelay, stopping: threading.Event) -> None:
-        self._lines = lines
-        self._watch = watch
-        self._stopping = stopping
-        self._arrived = threading.Semaphore(0)
-        self._waiting: list[bytes] = []  # at most one, because the agent waits for each answer
-        threading.Thread(target=self._read, daemon=True).start()
-
-    def next(self) -> bytes:
-        """Block until the next request arrives, and return it."""
-        self._arrived.acquire()
-        return self._waiting.pop()
-
-    def _read(self) -> None:
-        stop = to_line(Stop())
-        number = 0
-        while line := self._lines.readline(MAX_LINE_BYTES + 1):
-            if line == stop:
-                self._stopping.set()
-                self._watch.say(number)
-                continue
-            # The previous request has been answered, so a Stop that arrived too late for it must not cancel this one.
-            number += 1
-            self._stopping.clear()
-            self._waiting.append(line)
-            self._arrived.release()
-        os._exit(1)
-
-
-def _discard_progress(_: Answer) -> None:
-    """Discard a progress report; only process 0 reports progress."""
