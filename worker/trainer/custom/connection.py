@@ -42,31 +42,12 @@ class PendingRequest:
     is_over: bool = False
 
 
-class AgentChannel(Protocol):
-    """The channel on which a site receives requests and sends answers."""
-
-    is_first: bool  # whether this is process 0 of a multi-process script; only that process writes files
-
-    def next(self) -> PendingRequest:
-        """Block until the next request arrives. Return an End if the agent has exited."""
-
-    def answer(self, order: PendingRequest, answer: Answer) -> bool:
-        """Answer a request and return whether the agent was still waiting for the answer."""
-
-    def tell(self, order: PendingRequest, progress: ProgressMade) -> None:
-        """Report progress on a request."""
-
-    def is_wanted(self, order: PendingRequest) -> bool:
-        """Return whether the agent is still waiting for the answer."""
-
-    def close(self, *, for_good: bool) -> None:
-        """Close the channel. `for_good=False` means that the script may be restarted."""
 
 
 class Connection:
     """A connection to one agent. The caller uses it from one thread, and a background thread reads requests."""
 
-    is_first = True
+    is_first = True  # whether this is process 0 of a multi-process script; only that process writes files
 
     def __init__(
         self, line: socket.socket, lifeline: socket.socket | None = None, agent: "subprocess.Popen[bytes] | None" = None
@@ -183,8 +164,7 @@ def connect(settings: str) -> Connection:
 
 def error_of(ending: End) -> RafloraError:
     """Reconstruct the error that stopped the agent."""
-    kind = by_reason(ending.reason)
-    return kind(ending.message)
+    return by_reason(ending.reason)(ending.message)
 
 
 def _script() -> str:

@@ -10,14 +10,14 @@ from torch import distributed
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.settings import number_of_processes
-from raflora.worker.trainer.custom.connection import AgentChannel, Connection, PendingRequest, connect
+from raflora.worker.trainer.custom.connection import Connection, PendingRequest, connect
 from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer_protocol import Answer, End, ProgressMade, request_from_line, to_line
 
 _ALIVE_SECONDS = 30.0  # longest interval between broadcasts of process 0, so that the others do not time out
 
 
-def open_channel(settings: str) -> AgentChannel:
+def open_channel(settings: str) -> "Connection | GroupChannel":
     """Connect to this site's agent from any process. Raises InvalidRequest if the process group is not initialized."""
     if distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1:
         return GroupChannel(connect(settings) if distributed.get_rank() == 0 else None)
@@ -30,7 +30,7 @@ def open_channel(settings: str) -> AgentChannel:
 
 
 class GroupChannel:
-    """An `AgentChannel` for a process group. Every process must make the same calls in the same order."""
+    """A `Connection` for a process group. Every process must make the same calls in the same order."""
 
     def __init__(self, first: Connection | None) -> None:
         self._first = first  # the connection to the agent in process 0; None in the other processes

@@ -23,7 +23,7 @@ from raflora.worker.trainer.checkpoints import Checkpoints
 from raflora.worker.trainer.custom.by_record import recording_predictions
 from raflora.worker.trainer.custom.distributed import AcceleratorGroup
 from raflora.worker.trainer.custom.dp import applying_dp_sgd, check_trainer
-from raflora.worker.trainer.custom.join import Round, join_with_privacy_check
+from raflora.worker.trainer.custom.join import Round, Site
 from raflora.worker.trainer.custom.metrics import OUTCOMES, EvaluationResult, Metrics
 from raflora.worker.trainer.custom.plan_overrides import applying_plan, overridden_settings
 from raflora.worker.trainer.custom.resuming import Resumption, is_overridden
@@ -78,7 +78,7 @@ def federate(trainer: Any, settings: "str | PathLike[str]") -> None:
     """
     _check(trainer)
     num_test_examples = _count(trainer.eval_dataset)
-    site = join_with_privacy_check(
+    site = Site(
         settings,
         trainer.model,
         partial(check_trainer, trainer),

@@ -20,7 +20,7 @@ from raflora.common.recipe.partial_training import CHECKPOINT_SECONDS
 from raflora.common.tasks import CUSTOM
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.custom.adapting import adapt, device_of, digest_of_base, name_of_base, warn_if_modified
-from raflora.worker.trainer.custom.connection import AgentChannel, PendingRequest, error_of
+from raflora.worker.trainer.custom.connection import PendingRequest, error_of
 from raflora.worker.trainer.custom.distributed import open_channel
 from raflora.worker.trainer.custom.metrics import EvaluationResult, Metrics, outcomes_in, validate_metrics
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
@@ -104,45 +104,9 @@ def join(
         True
         True
     """
-    return join_with_privacy_check(
-        settings,
-        model,
-        _refuse_privacy,
-        num_examples=num_examples,
-        evaluate=evaluate,
-        num_test_examples=num_test_examples,
+    return Site(
+        settings, model, _refuse_privacy, num_examples=num_examples, evaluate=evaluate, num_test_examples=num_test_examples
     )
-
-
-def join_with_privacy_check(
-    settings: "str | PathLike[str]",
-    model: Any,
-    check_privacy: Callable[[], None],
-    *,
-    num_examples: int,
-    evaluate: Callable[[], EvaluationResult] | None,
-    num_test_examples: int,
-) -> "Site":
-    """Join like `join`, for callers that implement `Round.privacy`. `check_privacy` raises NotPrivate if they can't."""
-    if num_examples < 1:
-        raise InvalidRequest(f"join: num_examples {num_examples}; at least 1 is expected")
-    if (evaluate is None) != (num_test_examples < 1):
-        raise InvalidRequest("join: evaluate and num_test_examples require each other; pass both or neither")
-    disable_model_hub_kernels(model)
-    site = Site(
-        open_channel(str(Path(settings))),
-        model,
-        check_privacy,
-        evaluate=evaluate,
-        num_examples=num_examples,
-        num_test_examples=num_test_examples,
-    )
-    try:
-        site._prepare()
-    except BaseException as error:
-        site._leave(error)
-        raise
-    return site
 
 
 class Round:
@@ -174,7 +138,7 @@ class Round:
         round 2: rank 4, 3 steps
     """
 
-    def __init__(self, site: "Site", order: PendingRequest, request: Train, given: Adapter | None = None) -> None:
+    def __init__(self, site: "Site", order: PendingRequest, request: Train) -> None:
         self.number = request.round
         self.plan: TrainingPlan = request.plan
         self.rank = request.lora_rank
@@ -184,7 +148,7 @@ class Round:
         self._site = site
         self._order = order
         self._request = request
-        self._given = read_adapter(site._live) if given is None else given  # the adapter at the start of the round
+        self._given = read_adapter(site._live)  # the adapter at the start of the round
         self._began = time.monotonic()
         self._is_done = False
         self._partial_steps: tuple[int, int] | None = None  # taken and planned, if `federate` ran out of time
@@ -310,7 +274,7 @@ class Site:
 
     def __init__(
         self,
-        connection: AgentChannel,
+        settings: "str | PathLike[str]",
         model: Any,
         check_privacy: Callable[[], None],
         *,
@@ -318,9 +282,15 @@ class Site:
         num_examples: int,
         num_test_examples: int,
     ) -> None:
+        # This joins. `check_privacy` raises NotPrivate unless the caller can implement `Round.privacy`.
+        if num_examples < 1:
+            raise InvalidRequest(f"join: num_examples {num_examples}; at least 1 is expected")
+        if (evaluate is None) != (num_test_examples < 1):
+            raise InvalidRequest("join: evaluate and num_test_examples require each other; pass both or neither")
+        disable_model_hub_kernels(model)
         self.num_examples = num_examples
         self.federation = ""
-        self._connection = connection
+        self._connection = open_channel(str(Path(settings)))
         self._given = model
         self._evaluate = evaluate
         self._num_test_examples = num_test_examples
@@ -332,6 +302,11 @@ class Site:
         self._is_closed = False
         self._checkpoint_seconds = CHECKPOINT_SECONDS
         self._why_no_checkpoints = "only raflora.federate can resume a training loop"  # empty: no warning is due
+        try:
+            self._prepare()
+        except BaseException as error:
+            self._leave(error)
+            raise
 
     @property
     def model(self) -> Any:

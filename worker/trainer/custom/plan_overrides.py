@@ -39,6 +39,7 @@ def applying_plan(
     if plan.muon_step and named_cores(trainer.model):  # the trainer's optimizer is left with the slice
         share = slice_rate(plan.recipe, corrects_drift=plan.corrects_drift)
         plan = replace(plan, learning_rate=plan.learning_rate * share)
+    handler = trainer.callback_handler
     with ExitStack() as stack:
         stack.callback(_sync_batch_size, trainer)  # runs last, after the trainer's own arguments are restored
         for target, values in (
@@ -46,7 +47,7 @@ def applying_plan(
             # This option would shrink the batch; `federate` finds a micro-batch size that fits instead.
             (trainer.args, {"auto_find_batch_size": False}),
             (trainer, {"model_init": None, **_optimizer(trainer, plan)}),  # a new model would lack the adapter
-            (trainer.callback_handler, {"callbacks": [c for c in _callbacks(trainer) if not _stops_early(c)]}),
+            (handler, {"callbacks": [each for each in handler.callbacks if not _stops_early(each)]}),
             # The Trainer copies data_seed here on creation; otherwise every round would start with the same examples.
             (trainer.accelerator.dataloader_config, {"data_seed": seed}),
         ):
@@ -75,7 +76,7 @@ def overridden_settings(trainer: Any, plan: TrainingPlan) -> list[str]:
     if "lr" in (trainer.optimizer_cls_and_kwargs or ({}, {}))[1]:
         found.append(f"lr={trainer.optimizer_cls_and_kwargs[1]['lr']!r} of optimizer_cls_and_kwargs")
     found += ["model_init"] * (trainer.model_init is not None)
-    return found + [type(callback).__name__ for callback in _callbacks(trainer) if _stops_early(callback)]
+    return found + [type(each).__name__ for each in trainer.callback_handler.callbacks if _stops_early(each)]
 
 
 def _arguments(args: Any, plan: TrainingPlan, at_most: int) -> dict[str, Any]:
@@ -145,8 +146,6 @@ def _sync_batch_size(trainer: Any) -> None:
     trainer._train_batch_size = trainer.args.train_batch_size  # the Trainer caches this value on creation
 
 
-def _callbacks(trainer: Any) -> list[Any]:
-    return list(trainer.callback_handler.callbacks)
 
 
 def _stops_early(callback: Any) -> bool:
