@@ -56,7 +56,7 @@ from raflora.worker.trainer.tasks.record_scores import (
     token_scores,
 )
 from raflora.worker.trainer.tasks.seq2seq import accepted_in
-from raflora.worker.trainer.tasks.task import Collator, Preparation, longest_input, subset_of
+from raflora.worker.trainer.tasks.task import Collator, Preparation, first_output, longest_input, subset_of
 from raflora.worker.trainer.training import Report, WorkOutcome, evaluate
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, Diverged, Evaluated, EvaluationPlan
 
@@ -156,7 +156,7 @@ def evaluate_by(
     """
     work = _Evaluation(plan, model, tests, pace)
     if plan.method == LOSS:
-        return len(work.items()), work.losses()
+        return len(work.items()), work.losses()[0]
     if _writes_texts(work):
         found = _by_texts(work)
         return len(found.scores), found.others
@@ -173,13 +173,12 @@ def counts_by(
         return _with_loss_spread(_Evaluation(plan, model, tests, pace))
     if plan.method != LOSS or not isinstance(task, SupportsCounts):
         return Evaluated(*evaluate_by(plan, model, tests, pace))
-    seen: list[EvalPrediction] = []
-    found = _Evaluation(plan, model, tests, pace).outcome(seen.append)
+    found, prediction = predict(model, _Evaluation(plan, model, tests, pace).examples(), tests, pace)
     # Counts that cannot fit are cut, so that the answer fits on a line. The agent does not send them.
-    content = b"" if limits is None else encode_counts(task.counts(seen[0], limits))[: limits.max_bytes + 1]
+    content = b"" if limits is None else encode_counts(task.counts(prediction, limits))[: limits.max_bytes + 1]
     labels = float(found.num_labels)
     sums = {CALIBRATION.name: (labels, *(labels * loss for loss in found.tempered_losses))} if labels else {}
-    return Evaluated(len(seen[0].label_ids), dict(found.metrics), counts=b64encode(content).decode(), sums=sums)
+    return Evaluated(len(prediction.label_ids), dict(found.metrics), counts=b64encode(content).decode(), sums=sums)
 
 
 def example_sums(
@@ -213,14 +212,13 @@ def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace
         metrics, right = _answers(work)
         name = "exact_match" if plan.method == GENERATION else _choice_metric(plan)
         return Evaluated(len(right), metrics, tuple(map(float, right)), metric=name)
-    seen: list[EvalPrediction] = []
-    metrics = work.losses(seen.append)
-    found = _record_scores(work, seen[0])
+    metrics, prediction = work.losses()
+    found = _record_scores(work, prediction)
     return Evaluated(
         num_examples=len(found.scores),
         metrics=metrics | found.others,
         outcomes=tuple(found.scores.round(_DIGITS).tolist()),
-        num_classes=model.task.num_classes(seen[0]),
+        num_classes=model.task.num_classes(prediction),
         metric=found.metric,
         missed_classes=found.missed_classes,
         record_weight=found.record_weight,
@@ -231,20 +229,21 @@ def losses_by_record(
     model: AdaptedModel, tests: TestData, records: Sequence[Sequence[int]], pace: EvaluationOptions
 ) -> Evaluated:
     """Return a language model's loss and token accuracy for each of these records, which list their test examples."""
-    seen: list[EvalPrediction] = []
-    evaluate(
-        model,
-        subset_of(tests.data.test, [number for record in records for number in record]),
-        collator=tests.preparation.collator,
-        memory_batch=pace.memory_batch,
-        report=pace.report,
-        group=pace.group,
-        look=seen.append,
-    )
-    losses, right = (tuple(_per_token(seen[0], column, records).tolist()) for column in (0, 1))
-    wrong = np.asarray(seen[0].label_ids) - np.asarray(seen[0].predictions)[:, 1]
+    examples = subset_of(tests.data.test, [number for record in records for number in record])
+    _, prediction = predict(model, examples, tests, pace)
+    losses, right = (tuple(_per_token(prediction, column, records).tolist()) for column in (0, 1))
+    wrong = np.asarray(prediction.label_ids) - np.asarray(prediction.predictions)[:, 1]
     whole = tuple(float(count == 0) for count in _by_record(wrong, records).tolist())
     return Evaluated(len(records), outcomes=right, metric="token_accuracy", losses=losses, right_answers=whole)
+
+
+def predict(
+    model: AdaptedModel, examples: Sequence[Example], tests: TestData, pace: EvaluationOptions
+) -> tuple[WorkOutcome, EvalPrediction]:
+    """Return the metrics of these examples, and the predictions behind them. Raises Diverged."""
+    seen: list[EvalPrediction] = []
+    run = partial(evaluate, memory_batch=pace.memory_batch, report=pace.report, group=pace.group)
+    return run(model, examples, collator=tests.preparation.collator, look=seen.append), seen[0]
 
 
 def _per_token(prediction: EvalPrediction, column: int, items: Sequence[Sequence[int]]) -> Numbers:
@@ -259,9 +258,8 @@ def _record_scores(work: "_Evaluation", prediction: EvalPrediction) -> RecordSco
     items = work.items()
     if isinstance(model.task, ScoredTask):
         return model.task.record_scores(prediction, metric)
-    outputs = prediction.predictions
     labels = np.asarray(prediction.label_ids)
-    found = np.asarray(outputs[0] if isinstance(outputs, tuple) else outputs)
+    found = first_output(prediction)
     if not isinstance(model.task, SupportsCounts):
         right, tokens = (_by_record(each, items) for each in (found[:, 1], labels))
         if metric == WHOLE_ANSWERS:
@@ -306,14 +304,13 @@ class _Evaluation:
         numbers = [number for item in self.items() for number in item]
         return test if len(numbers) == len(test) else subset_of(test, numbers)
 
-    def losses(self, look: Callable[[EvalPrediction], None] = lambda _: None) -> dict[str, float]:
-        """Return the loss on the selected examples and the task's other metrics."""
-        seen: list[EvalPrediction] = []
-        metrics = dict(self.outcome(seen.append).metrics)
-        look(seen[0])
+    def losses(self) -> tuple[dict[str, float], EvalPrediction]:
+        """Return the loss on the selected examples with the task's other metrics, and the predictions."""
+        outcome, prediction = predict(self.model, self.examples(), self.tests, self.pace)
+        metrics = dict(outcome.metrics)
         if WHOLE_ANSWERS in metrics:
-            metrics[WHOLE_ANSWERS] = float(np.mean(self.whole_answers(seen[0])))
-        return metrics
+            metrics[WHOLE_ANSWERS] = float(np.mean(self.whole_answers(prediction)))
+        return metrics, prediction
 
     def whole_answers(self, prediction: EvalPrediction) -> list[bool]:
         """Return for each example whether all of its tokens are right, and truncation has hidden none."""
@@ -327,17 +324,6 @@ class _Evaluation:
         are_right = np.asarray(prediction.predictions)[:, 1] == prediction.label_ids
         return [is_right and not is_cut(examples[n]["labels"]) for n, is_right in enumerate(are_right.tolist())]
 
-    def outcome(self, look: Callable[[EvalPrediction], None]) -> WorkOutcome:
-        """Evaluate the selected examples. `look` receives the predictions."""
-        return evaluate(
-            self.model,
-            self.examples(),
-            collator=self.tests.preparation.collator,
-            memory_batch=self.pace.memory_batch,
-            report=self.pace.report,
-            group=self.pace.group,
-            look=look,
-        )
 
 
 def text_terms(
@@ -361,10 +347,9 @@ def _written(
 
 
 def _with_loss_spread(work: _Evaluation) -> Evaluated:
-    seen: list[EvalPrediction] = []
-    metrics = work.losses(seen.append)
+    metrics, prediction = work.losses()
     items = work.items()
-    losses = _per_token(seen[0], 0, items)
+    losses = _per_token(prediction, 0, items)
     return Evaluated(len(items), metrics, sums={LOSS_SPREAD.name: (len(items), len(items) * float(losses.var()))})
 
 
@@ -380,7 +365,7 @@ def _writes_texts(work: _Evaluation) -> bool:
 def _by_texts(work: _Evaluation) -> RecordScores:
     """Return the scores of the generated texts, with their metrics and the losses as `others`."""
     task: Any = work.model.task
-    losses = work.losses()
+    losses, _ = work.losses()
     (mine, share) = share_of(work.examples(), work.pace.group)
     terms, texts = _written(work.model, mine, work.tests.preparation.collator, work.plan.max_new_tokens, work.pace)
     found: RecordScores = task.text_scores(share.of_all(terms.tolist()))
@@ -450,7 +435,7 @@ def _by_generation(work: _Evaluation, answering: SupportsAnswers, rows: Sequence
                 f"evaluation.match = {plan.match!r} compares numbers, but a response in this site's test data contains "
                 'no number; set evaluation.match = "exact" to compare texts'
             )
-    metrics = work.losses()
+    metrics, _ = work.losses()
     prompts = []
     for row in local_rows:
         prompts += [*(each.prompt for each in earlier_answers_in(row, answering)), answering.prompt(row)]

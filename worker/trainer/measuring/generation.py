@@ -5,7 +5,7 @@ affected.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Protocol
@@ -15,6 +15,7 @@ import torch
 from transformers import GenerationConfig, StoppingCriteria, StoppingCriteriaList
 
 from raflora.worker.readers.rows import DataError
+from raflora.worker.trainer.attributes import override_attributes
 from raflora.worker.trainer.model.shared_tokens import shared_tokens
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.tasks.language.replies import Answer, AnswerReader
@@ -104,21 +105,9 @@ def first_answer_batch(device: torch.device) -> int:
     return _CPU_ANSWERS if device.type == "cpu" else _GPU_ANSWERS
 
 
-def generate(
-    model: LanguageModel,
-    prompts: Sequence[Tokens],
-    *,
-    writer: DecodingOptions,
-    batch: int,
-    report: Report,
-    references: Sequence[str] = (),
-    cuts: CutTexts | None = None,
-) -> list[str]:
-    """Return the texts of `generate_answers`, without their reasoning."""
-    found = generate_answers(
-        model, prompts, writer=writer, batch=batch, report=report, references=references, cuts=cuts
-    )
-    return [answer.text for answer in found]
+def generate(model: LanguageModel, prompts: Sequence[Tokens], **options: Any) -> list[str]:
+    """Return the texts of `generate_answers` with these options, without their reasoning."""
+    return [answer.text for answer in generate_answers(model, prompts, **options)]
 
 
 def generate_answers(
@@ -280,15 +269,9 @@ def _streaming(on_tokens: Callable[[Tokens], None], ends: Sequence[int]) -> _Tok
     return callback
 
 
-@contextmanager
-def default_generation_config(base: Any) -> Iterator[None]:
+def default_generation_config(base: Any) -> AbstractContextManager[None]:
     """Temporarily ignore the checkpoint's generation settings, such as penalties and sampling."""
-    original = base.generation_config
-    base.generation_config = GenerationConfig()  # type: ignore[no-untyped-call]
-    try:
-        yield
-    finally:
-        base.generation_config = original
+    return override_attributes(base, {"generation_config": GenerationConfig()})  # type: ignore[no-untyped-call]
 
 
 def _end_tokens(model: LanguageModel, writer: DecodingOptions) -> list[int]:

@@ -11,7 +11,7 @@ from raflora.worker.data.loading import LocalData
 from raflora.worker.scoring.grading import score
 from raflora.worker.scoring.totals import constant_total, metric_for
 from raflora.worker.trainer.measuring.answer_scoring import Questionnaire
-from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, losses_by_record
+from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, losses_by_record, predict
 from raflora.worker.trainer.measuring.fact_check import check_facts
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.task import subset_of
@@ -29,7 +29,8 @@ def held_out_scores(request: Evaluate, model: AdaptedModel, tests: TestData, pac
     if request.part == FACTS or (request.part == TRAINED and facts):
         return Evaluated(len(facts), sums=check_facts(model, facts, tests.preparation.collator, pace).knowledge.sums)
     if request.part == TRAINED:
-        return _on_training_examples(model, tests, request.plan.max_examples, pace)
+        sample = subset_of(data.train, range(0, len(data.train), ceil(len(data.train) / request.plan.max_examples)))
+        return Evaluated(len(sample), predict(model, sample, tests, pace)[0].metrics)
     validation, test = divided(data, tests.seed)
     parts = {VALIDATION: validation, TEST: test, UNDIVIDED: [*validation, *test]}
     records = parts[request.part][: request.plan.max_examples]
@@ -62,11 +63,3 @@ def divided(data: LocalData, seed: int) -> tuple[Sequence[_Record], Sequence[_Re
     return [each for each in records if each[0] in chosen], [each for each in records if each[0] not in chosen]
 
 
-def _on_training_examples(model: AdaptedModel, tests: TestData, most: int, pace: EvaluationOptions) -> Evaluated:
-    train = tests.data.train
-    sample = subset_of(train, range(0, len(train), ceil(len(train) / most)))
-    collator = tests.preparation.collator
-    found = evaluate(
-        model, sample, collator=collator, memory_batch=pace.memory_batch, report=pace.report, group=pace.group
-    )
-    return Evaluated(len(sample), found.metrics)

@@ -42,6 +42,7 @@ from raflora.worker.trainer.tasks.task import (
     ModelError,
     Preparation,
     check_known,
+    first_output,
     length_limit,
     num_embeddings,
     pad_on_right,
@@ -99,14 +100,12 @@ class _Classification:
 
     def outcomes(self, prediction: EvalPrediction) -> Sequence[float]:
         """Return 1 for each correct prediction and 0 for each wrong one."""
-        logits = prediction.predictions[0] if isinstance(prediction.predictions, tuple) else prediction.predictions
-        right: list[float] = (np.argmax(logits, axis=-1) == prediction.label_ids).astype(float).tolist()
+        right: list[float] = (np.argmax(first_output(prediction), -1) == prediction.label_ids).astype(float).tolist()
         return right
 
     def counts(self, prediction: EvalPrediction, limits: CountLimits) -> ClassCounts:
         """Return the confusion matrix and the score histograms."""
-        logits = prediction.predictions[0] if isinstance(prediction.predictions, tuple) else prediction.predictions
-        return count_predictions(softmax(logits), np.asarray(prediction.label_ids), limits)
+        return count_predictions(softmax(first_output(prediction)), np.asarray(prediction.label_ids), limits)
 
     def num_classes(self, prediction: EvalPrediction) -> int | None:
         """Return the number of distinct labels among the examples."""
@@ -175,8 +174,7 @@ class FeatureClassification(_Classification):
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:  # noqa: ARG002
         """Read the feature shape from the model's configuration. No other file is needed."""
-        shape = _FeatureShape(model.config.hidden_size, of_tokens=model.config.num_hidden_layers > 0)
-        return _Features(shape, ClassReader(labels, config), config)
+        return _Features(model, ClassReader(labels, config), config)
 
     def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
         """Return the cross-entropy of each example, with packing disabled."""
@@ -317,18 +315,10 @@ class _Images(_HeadPreparation):
         return row[self._column], f"{row.where}: column {self._column!r}", row.file
 
 
-@dataclass(frozen=True)
-class _FeatureShape:
-    width: int
-    of_tokens: bool
-
-    def __str__(self) -> str:
-        return f"rows of {self.width} numbers, one per token," if self.of_tokens else f"{self.width} numbers"
-
-
 class _Features(_HeadPreparation):
-    def __init__(self, shape: _FeatureShape, target: TargetReader, config: DataConfig) -> None:
-        self._shape = shape
+    def __init__(self, model: Any, target: TargetReader, config: DataConfig) -> None:
+        self._width = model.config.hidden_size
+        self._of_tokens = model.config.num_hidden_layers > 0
         self._target = target
         self._column = config.feature_column
         self.collator: Collator = collate_features
@@ -348,9 +338,10 @@ class _Features(_HeadPreparation):
                 numbers = np.asarray(value, dtype=np.float32)
         except (TypeError, ValueError, OverflowError):
             numbers = np.empty(0, dtype=np.float32)
-        axes = 2 if self._shape.of_tokens else 1
-        if isinstance(value, str) or numbers.ndim != axes or not numbers.size or numbers.shape[-1] != self._shape.width:
-            raise DataError(f"{where} holds {value!r:.60}; {self._shape} are expected")
+        axes = 2 if self._of_tokens else 1
+        if isinstance(value, str) or numbers.ndim != axes or not numbers.size or numbers.shape[-1] != self._width:
+            shape = f"rows of {self._width} numbers, one per token," if self._of_tokens else f"{self._width} numbers"
+            raise DataError(f"{where} holds {value!r:.60}; {shape} are expected")
         if not np.isfinite(numbers).all():
             raise DataError(f"{where} holds numbers that are not finite")
         return numbers

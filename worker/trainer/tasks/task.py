@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
+import numpy as np
 import torch
 from torch import nn
 from torch.utils.data import Subset
@@ -68,6 +69,12 @@ class TaskType(Protocol):
 
     def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
         """Return the mean loss of each example in a labeled batch, [examples], independent of the other examples."""
+
+
+def first_output(prediction: EvalPrediction) -> Any:
+    """Return the array of logits or tags, whether or not other outputs follow it."""
+    found = prediction.predictions
+    return np.asarray(found[0] if isinstance(found, tuple) else found)
 
 
 def longest_input(model: Any) -> int:

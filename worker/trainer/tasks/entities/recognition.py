@@ -36,6 +36,7 @@ from raflora.worker.trainer.tasks.task import (
     Collator,
     ModelError,
     Preparation,
+    first_output,
     longest_input,
     pad_on_right,
     pad_with_eos,
@@ -97,7 +98,7 @@ class TokenClassification:
 
     def metrics(self, prediction: EvalPrediction) -> dict[str, float]:
         """Return entity-level F1, precision and recall. A match needs the right type and exact boundaries."""
-        found = _predicted_tags(prediction)
+        found = first_output(prediction)
         true = np.asarray(prediction.label_ids)
         counts = true >= 0
         tags_of, tags_in = self._tags(prediction)
@@ -132,7 +133,7 @@ class TokenClassification:
 
     def _tags(self, prediction: EvalPrediction) -> tuple[list[list[str]], list[list[str]]]:
         """Return the true and the predicted tags of the words of each text."""
-        found = _predicted_tags(prediction)
+        found = first_output(prediction)
         true = np.asarray(prediction.label_ids)
         kept = [row >= 0 for row in true]
 
@@ -295,10 +296,6 @@ def as_iob2(tags: Sequence[str]) -> Iterator[str]:
         before = kind
 
 
-def _predicted_tags(prediction: EvalPrediction) -> Any:
-    """Return the predicted tag indices, [texts, tokens], whether or not probabilities follow them."""
-    found = prediction.predictions
-    return np.asarray(found[0] if isinstance(found, tuple) else found)
 
 
 def types_of_tags(tags: Sequence[str]) -> list[int]:
