@@ -190,7 +190,7 @@ def test_trained_parameters_below_the_first_lora_layer_are_refused(tmp_path: Pat
 def test_a_model_whose_layers_need_more_than_the_previous_output_is_refused(tmp_path: Path) -> None:
     given = texts(tmp_path)
     first = layers_of(given.model).frozen[0]
-    top = layers_of(given.model).first
+    top = layers_of(given.model).above[0]
     for parameter in first.parameters():
         torch.nn.init.normal_(parameter)  # makes the layer's output differ clearly from its input
     recalling(given)

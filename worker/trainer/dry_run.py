@@ -36,7 +36,7 @@ from raflora.worker.trainer.model.base_model import DIGEST_FILE, device_of
 from raflora.worker.trainer.out_of_memory import failing_in_time, free_memory
 from raflora.worker.trainer.replay_step import Conversations
 from raflora.worker.trainer.tasks.language.language_trainer import LOGIT_BYTES, MAX_LOGITS_BYTES, needs_tiles
-from raflora.worker.trainer.tasks.task import Collator, longest_input, num_embeddings, tokenizer_in
+from raflora.worker.trainer.tasks.task import Collator, length_limit, longest_input, num_embeddings, tokenizer_in
 from raflora.worker.trainer.training import Report, TrainingOptions, train
 from raflora.worker.trainer_protocol import DryRun, ModelOrder, Privacy
 
@@ -301,12 +301,12 @@ def longest_example(model: AdaptedModel, max_length: int, preparation: Any = Non
     match base.main_input_name:
         case "input_ids":
             words = config.get_text_config().vocab_size
-            length = _most_tokens(model, max_length)
+            length = length_limit(max_length, tokenizer_in(model.folder), base)[0]
             tokens = generator.integers(0, words, length).tolist()
             labels = {Target.TEXT: list(tokens), Target.TAGS: [0] * length}.get(target, label)
             return {"input_ids": tokens, "attention_mask": [1] * len(tokens), "labels": labels}
         case "pixel_values":
-            height, width = _pair(config.image_size)
+            height, width = np.broadcast_to(config.image_size, 2).tolist()  # a single size or a pair
             pixels = generator.standard_normal((config.num_channels, height, width), dtype=np.float32)
             return {"pixel_values": torch.from_numpy(pixels), "labels": label}
         case "features":
@@ -382,16 +382,3 @@ def _plan(run: DryRun, batch_size: int) -> TrainingPlan:
         uses_adapter_muon=run.uses_adapter_muon,
         recipe_name=WITH_ADAPTER_MUON if run.uses_adapter_muon else "",
     )
-
-
-def _most_tokens(model: AdaptedModel, max_length: int) -> int:
-    """Return the maximum input length allowed by the settings, the tokenizer and the model's positions."""
-    return int(min(max_length, longest_input(model.base), tokenizer_in(model.folder).model_max_length))
-
-
-def _pair(size: Any) -> tuple[int, int]:
-    """Return the image height and width from a configuration value that is a single size or a pair."""
-    if isinstance(size, int):
-        return size, size
-    height, width = size
-    return int(height), int(width)

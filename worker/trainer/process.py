@@ -10,7 +10,6 @@ agent has exited.
 
 import gc
 import os
-import queue
 import signal
 import sys
 import threading
@@ -37,7 +36,6 @@ from raflora.worker.trainer.out_of_memory import free_memory, is_out_of_memory
 from raflora.worker.trainer.progress import Progress, SendAnswer, memory_bytes, read_requests
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import (
-    MAX_LINE_BYTES,
     SOCKET_OPTION,
     Answer,
     AskIdentifiers,
@@ -56,7 +54,6 @@ from raflora.worker.trainer_protocol import (
     Request,
     ScoreAnswers,
     Sketch,
-    Stop,
     Train,
     request_from_line,
     to_line,
@@ -66,7 +63,6 @@ if TYPE_CHECKING:
     from raflora.worker.trainer.distributed.group import Group
     from raflora.worker.trainer.handlers.session import Session
     from raflora.worker.trainer.probed_model import ProbedModel
-
 
 
 def run() -> NoReturn:
@@ -239,8 +235,6 @@ def _keep_stdout_for_answers() -> BinaryIO:
     answers = os.fdopen(os.dup(1), "wb", buffering=0)
     os.dup2(2, 1)
     return answers
-
-
 
 
 def _config_from(text: str) -> WorkerConfig:

@@ -12,7 +12,6 @@ import threading
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
 
 from raflora.common.errors import RafloraError, Unavailable, by_reason
 from raflora.common.settings import take_site
@@ -40,8 +39,6 @@ class PendingRequest:
 
     request: Request
     is_over: bool = False
-
-
 
 
 class Connection:

@@ -14,7 +14,6 @@ import torch
 
 from raflora.common.errors import InvalidRequest, NotFinite, RafloraError
 from raflora.common.lora import codec
-from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.partial_training import CHECKPOINT_SECONDS
 from raflora.common.tasks import CUSTOM
@@ -105,7 +104,12 @@ def join(
         True
     """
     return Site(
-        settings, model, _refuse_privacy, num_examples=num_examples, evaluate=evaluate, num_test_examples=num_test_examples
+        settings,
+        model,
+        _refuse_privacy,
+        num_examples=num_examples,
+        evaluate=evaluate,
+        num_test_examples=num_test_examples,
     )
 
 

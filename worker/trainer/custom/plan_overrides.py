@@ -146,8 +146,6 @@ def _sync_batch_size(trainer: Any) -> None:
     trainer._train_batch_size = trainer.args.train_batch_size  # the Trainer caches this value on creation
 
 
-
-
 def _stops_early(callback: Any) -> bool:
     """Return whether the callback does early stopping, which needs in-round evaluations and keeps state over rounds."""
     return isinstance(callback, EarlyStoppingCallback)

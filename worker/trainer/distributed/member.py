@@ -9,13 +9,12 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
-from typing import BinaryIO
 
 from raflora.common.errors import RafloraError
 from raflora.common.settings import LaunchContext, take_launch
 from raflora.worker.trainer.distributed.group import Group, join_group
 from raflora.worker.trainer.progress import read_requests
-from raflora.worker.trainer_protocol import MAX_LINE_BYTES, Answer, Failed, Stop, to_line
+from raflora.worker.trainer_protocol import MAX_LINE_BYTES, Answer, Failed, to_line
 
 _EXIT_DELAY_SECONDS = 5.0  # delay before exiting, so that process 0 can report the cause before the launcher kills it
 
@@ -84,5 +83,3 @@ def _concluded(group: Group, answer: Answer) -> Answer:
         return group.conclude(answer)
     except RafloraError as error:
         return Failed(error.reason, str(error), fatal=True)
-
-

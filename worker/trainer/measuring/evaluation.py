@@ -5,7 +5,7 @@ Only numbers leave the site. Its prompts, answers and choices are never logged o
 
 import math
 from base64 import b64encode
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, pairwise
@@ -323,7 +323,6 @@ class _Evaluation:
 
         are_right = np.asarray(prediction.predictions)[:, 1] == prediction.label_ids
         return [is_right and not is_cut(examples[n]["labels"]) for n, is_right in enumerate(are_right.tolist())]
-
 
 
 def text_terms(

@@ -4,7 +4,7 @@ The model runs in evaluation mode and is restored afterwards. No random numbers 
 affected.
 """
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial

@@ -15,7 +15,6 @@ from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestD
 from raflora.worker.trainer.measuring.fact_check import check_facts
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.task import subset_of
-from raflora.worker.trainer.training import evaluate
 from raflora.worker.trainer_protocol import FACTS, TEST, TRAINED, UNDIVIDED, UNFINISHED, VALIDATION, Evaluate, Evaluated
 
 _VALIDATION_SHARE = 1 / 3
@@ -61,5 +60,3 @@ def divided(data: LocalData, seed: int) -> tuple[Sequence[_Record], Sequence[_Re
     chosen = {index for unit in random.sample(units, ceil(_VALIDATION_SHARE * len(units))) for index in unit}
     random.shuffle(records)
     return [each for each in records if each[0] in chosen], [each for each in records if each[0] not in chosen]
-
-

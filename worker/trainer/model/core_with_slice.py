@@ -7,7 +7,7 @@ and of the frozen remainder, which is computed by the same products. They stay f
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -18,14 +18,12 @@ from torch.utils.hooks import RemovableHandle
 from raflora.common.lora.adapter import Array, Factors
 from raflora.common.lora.core_matrix import directions_of, name_of_core, strengths_of, with_remainder
 from raflora.common.lora.drift import Drift
-from raflora.common.lora.remainder import Remainder
 from raflora.common.recipe.versions import Recipe
 from raflora.worker.trainer.model.fused_core import FusedCore, InputObserver
 from raflora.worker.trainer.model.remainder import DeviceAndDtype, add_product, to_tensor
 
 _PLACE = "beside"  # the name of the submodule on the PEFT layer
 _CALL_VARIANTS = ("Linear", "Linear4bit", "Linear8bitLt")  # other layers of PEFT may ignore `lora_variant`
-
 
 
 class Removable(Protocol):
@@ -128,8 +126,6 @@ class CoreBeside:
             return functional.linear(shared, self._frozen + self.effective_core.to(self._frozen.dtype))
         with torch.autocast(shared.device.type, enabled=False):
             return functional.linear(shared.float(), self._frozen.float() + self.effective_core).half()
-
-
 
 
 @contextmanager

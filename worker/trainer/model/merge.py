@@ -34,15 +34,8 @@ _CONFIG = "config.json"
 _TOKENIZER_CONFIG = "tokenizer_config.json"
 # Files to copy that are neither weights nor code: tokenizer, processor, chat template and generation settings.
 _COPIED = (
-    *(
-        "tokenizer*.json",
-        "special_tokens_map.json",
-        "added_tokens.json",
-        "vocab.json",
-        "normalizer.json",
-        "vocab.txt",
-        "merges.txt",
-    ),
+    *("tokenizer*.json", "special_tokens_map.json", "added_tokens.json", "normalizer.json"),
+    *("vocab.json", "vocab.txt", "merges.txt"),
     *("*.model", "*.spm", "*.tiktoken", "chat_template*", "*processor_config.json", "generation_config.json"),
     *("LICENSE*", "LICENCE*", "NOTICE*", "USE_POLICY*"),  # the base model's license may require these
 )

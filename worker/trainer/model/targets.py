@@ -180,10 +180,8 @@ def _named(target: str, inside: Mapping[str, nn.Module], base: Any) -> set[str]:
 
 def _not_linear(target: str, name: str, module: nn.Module) -> str:
     problem = f"target_modules {target!r}: {name} is a {type(module).__name__}, not a linear layer"
-    if isinstance(module, nn.Embedding):
-        return f"{problem}, and only the factors of a matrix product are aggregated; leave it out"
     layers = [f"{name}.{inner}" for inner, layer in module.named_modules() if is_linear(layer)]
-    if layers:
+    if layers and not isinstance(module, nn.Embedding):
         return f"{problem}; name layers inside it, for example {', '.join(layers[:_SHOWN])}, or {name + '.*'!r}"
     return f"{problem}, and only the factors of a matrix product are aggregated; leave it out"
 

@@ -4,21 +4,14 @@ transformers' Trainer runs the forward and backward passes and owns AdamW. `Core
 in callbacks around AdamW's step. Without core matrices or Muon, the Trainer takes its own step.
 """
 
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
 from transformers import TrainerCallback, TrainerState, TrainingArguments
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.rules import slice_rate
 from raflora.common.recipe.step_size import scheduled_factors
-from raflora.worker.trainer.attributes import override_attributes, with_callback
-from raflora.worker.trainer.checkpoints import Resumable
-from raflora.worker.trainer.model.core_with_slice import named_cores
-from raflora.worker.trainer.optim.drift_correction import corrected_drift
-from raflora.worker.trainer.optim.muon import Damping, Muon, Whitening
+from raflora.worker.trainer.optim.muon import Muon
 
 
 class CoreStep(TrainerCallback):
@@ -62,5 +55,3 @@ class CoreStep(TrainerCallback):
         """End the step."""
         for group, rate in self._scheduled:
             group["lr"] = rate
-
-

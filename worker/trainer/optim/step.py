@@ -14,17 +14,16 @@ from typing import Any
 import torch
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.trainer.checkpoints import Resumable
-from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
-from raflora.worker.trainer.optim.adapter_muon import muon_for_adapter
 from raflora.common.recipe.rules import slice_rate
 from raflora.worker.trainer.attributes import override_attributes, with_callback
+from raflora.worker.trainer.checkpoints import Resumable
+from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.model.core_with_slice import named_cores
+from raflora.worker.trainer.optim.adapter_muon import muon_for_adapter
 from raflora.worker.trainer.optim.core_muon import CoreStep
 from raflora.worker.trainer.optim.drift_correction import corrected_drift
-from raflora.worker.trainer.optim.muon import Damping, Muon
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
-from raflora.worker.trainer.optim.muon import Whitening
+from raflora.worker.trainer.optim.muon import Damping, Muon, Whitening
 
 
 @dataclass(frozen=True)

@@ -296,8 +296,6 @@ def as_iob2(tags: Sequence[str]) -> Iterator[str]:
         before = kind
 
 
-
-
 def types_of_tags(tags: Sequence[str]) -> list[int]:
     """Return the index of each tag's entity type. The index after the last type means no entity."""
     kinds = entity_types(tags)
