@@ -14,22 +14,27 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 from cyclopts.types import NonNegativeInt, PositiveInt
+from rich.table import Table
 from rich.text import Text
 
 from raflora.cli.one_machine.demo_results import ExportCheck, write_results
 from raflora.cli.one_machine.demo_setting import DemoSetup, delete_state, prepare, write_settings
 from raflora.cli.one_machine.federation import Export, RunRecord, run_federation
 from raflora.cli.one_machine.processes import ForkServers, output_of, run_until_signal, start_fork_servers
-from raflora.cli.one_machine.screen import LocalScreen, accuracy_table, energies, name_of
+from raflora.cli.one_machine.screen import BARS_WIDTH, LocalScreen
 from raflora.cli.support.errors import ExitCode, Failed
-from raflora.cli.support.formatting import human_seconds, percent
-from raflora.cli.support.output import stderr_console, stdout_console
+from raflora.cli.support.formatting import human_seconds, percent, plain
+from raflora.cli.support.output import open_table, stderr_console, stdout_console
+from raflora.cli.watching.evaluation_screen import value_of
 from raflora.cli.watching.gains import gains_table
+from raflora.cli.watching.screens import energy_bars, energy_comparison
 from raflora.common.errors import ConfigError
+from raflora.v1 import status_pb2
 
 METHOD = "raflora"
 BASELINE = "flexlora"
 CHECK_SECONDS = 180.0
+_METHOD_NAMES = {METHOD: "raFLoRA", BASELINE: "FlexLoRA"}
 _NEEDED = ("torch", "transformers", "peft", "accelerate", "sklearn")
 
 
@@ -119,7 +124,7 @@ def _introduction(setting: DemoSetup) -> Sequence[str | Text]:
 
 def _show_outcome(stories: Sequence[RunRecord], check: ExportCheck, screen: LocalScreen) -> None:
     screen.title("Test accuracy at each site after the last round")
-    screen.say(accuracy_table(stories), f"Base model without an adapter: {percent(check.base_accuracy)}")
+    screen.say(_accuracy_table(stories), f"Base model without an adapter: {percent(check.base_accuracy)}")
     if stories[0].gains:
         screen.title("Test accuracy compared with local-only training")
         screen.say(
@@ -133,27 +138,36 @@ def _show_outcome(stories: Sequence[RunRecord], check: ExportCheck, screen: Loca
             "If fine-tuning forgets those digits, the site keeps the global adapter.",
         )
     screen.title("Energy per rank partition after the last round")
-    screen.say(energies(stories))
-    if len(stories) > 1:
-        screen.say(*_comparison(*stories))
-        screen.say("This model is tiny. For pretrained models, see `raflora docs results`")
+    ours, *rivals = (story.last_round for story in stories)
+    if not rivals:
+        screen.say(energy_bars(ours.partitions, BARS_WIDTH))
+        return
+    screen.say(energy_comparison("raFLoRA", ours.partitions, "FlexLoRA", rivals[0].partitions))
+    screen.say(*_comparison(ours, rivals[0]), "This model is tiny. For pretrained models, see `raflora docs results`")
 
 
-def _comparison(ours: RunRecord, rivals: RunRecord) -> Sequence[str]:
-    """Return the lines that interpret the energy comparison of the two methods."""
-    one = ours.rounds[-1]
-    other = rivals.rounds[-1]
-    smallest = one.partitions[0].high
+def _accuracy_table(stories: Sequence[RunRecord]) -> Table:
+    """Return each site's accuracy with its copy of the final global adapter, with one column per federation."""
+    table = open_table("site", ">rank", *(f">{_METHOD_NAMES[story.method]}" for story in stories))
+    measured = [{e.client_id: e for e in story.last_round.evaluations} for story in stories]
+    for site in sorted(measured[0].values(), key=lambda evaluation: (evaluation.lora_rank, evaluation.client_id)):
+        found = (value_of(by_client[site.client_id].metrics, "accuracy") for by_client in measured)
+        table.add_row(plain(site.client_id), str(site.lora_rank), *found)
+    return table
+
+
+def _comparison(one: status_pb2.RoundSummary, other: status_pb2.RoundSummary) -> Sequence[str]:
+    """Return the lines that interpret the last round's energies of raFLoRA and of the baseline."""
     shares = (
-        f"Energy above rank {smallest}: {percent(1 - one.rho)} with {name_of(ours)}, {percent(1 - other.rho)} "
-        f"with {name_of(rivals)}."
+        f"Energy above rank {one.partitions[0].high}: {percent(1 - one.rho)} with raFLoRA, "
+        f"{percent(1 - other.rho)} with FlexLoRA."
     )
     if 1 - other.rho > (1 - one.rho) / 2:
         return (shares, "Run more rounds to see how the two methods develop.")
     return (
         shares,
         "This is rank collapse: what only higher-rank sites can learn is averaged away.",
-        f"With {name_of(rivals)} a site gets only the ranks it trains; with {name_of(ours)} it gets all.",
+        "With FlexLoRA a site gets only the ranks it trains; with raFLoRA it gets all.",
     )
 
 

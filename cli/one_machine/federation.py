@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
 
 from raflora.cli.one_machine.processes import (
     Child,
@@ -22,6 +21,7 @@ from raflora.cli.one_machine.processes import (
     stop_children,
     wait_for,
 )
+from raflora.cli.one_machine.screen import LocalScreen
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import Failed
 from raflora.common.errors import Unavailable
@@ -70,34 +70,6 @@ class Export:
     takes_latest: bool = False  # in place of the best round
 
 
-class ProgressListener(Protocol):
-    """A receiver of progress events from a running federation."""
-
-    def listens(self, address: str) -> None:
-        """Report that the coordinator accepts calls at `address`."""
-
-    def waiting(self, sentence: str) -> None:
-        """Report what the run is waiting for before the first round."""
-
-    def joined(self, client: status_pb2.ClientSummary) -> None:
-        """Report that a worker has joined."""
-
-    def begins(self, status: Status) -> None:
-        """Report that all workers have joined and the first round is open."""
-
-    def failed(self, assignment: status_pb2.AssignmentStatus) -> None:
-        """Report that a worker failed its task. The task may be assigned to it again."""
-
-    def moves(self, status: Status) -> None:
-        """Report the current status. Called several times per second."""
-
-    def at_home(self) -> None:
-        """Report that all rounds are finished and the sites are personalizing their adapters."""
-
-    def round_ended(self, summary: status_pb2.RoundSummary, status: Status) -> None:
-        """Report that a round has been published and evaluated."""
-
-
 @dataclass
 class RunRecord:
     """The record of one federation run."""
@@ -122,7 +94,7 @@ class RunRecord:
 async def run_federation(
     method: str,
     files: Files,
-    audience: ProgressListener,
+    screen: LocalScreen,
     *,
     export: Export | None = None,
     join_seconds: float = JOIN_SECONDS,
@@ -137,7 +109,7 @@ async def run_federation(
     record = RunRecord(method)
     context = nullcontext(loaded) if loaded else start_fork_servers(files.folder, *files.tasks)
     async with context as servers, Children(servers) as children:
-        audience.waiting("starting the coordinator")
+        screen.waiting("starting the coordinator")
         coordinator = await children.start(
             "the coordinator",
             *("coordinator", "--config", str(files.coordinator)),
@@ -147,7 +119,7 @@ async def run_federation(
         address = await _address_of(coordinator)
         record.ending = await fetch_status(Connection(coordinator=address, timeout_seconds=_CALL_SECONDS))
         record.was_over = record.ending.phase == status_pb2.PHASE_FINISHED
-        audience.listens(address)
+        screen.listens(address)
         started_here = {} if record.was_over else files.workers
         workers = [
             await children.start(
@@ -160,12 +132,12 @@ async def run_federation(
         ]
         if not record.was_over:
             run = _RunContext(address, children, len(workers), _rounds_ended(record.ending), started, join_seconds)
-            await _StatusPoller(run, record, audience).follow()
+            await _StatusPoller(run, record, screen).follow()
         if export is not None:
             record.loading = await run_export(export, address, files.folder / "export.log", servers.roles)
         record.total_seconds = time.monotonic() - started
         if workers and files.states:
-            audience.at_home()
+            screen.at_home()
         # A custom script may still be processing its result. Other workers repeat all rounds as a local-only baseline.
         rounds = record.last_round.round / max(1, len(record.rounds))
         home_seconds = PERSONALIZATION_TIME_FACTOR * rounds * record.total_seconds
@@ -234,12 +206,12 @@ class _RunContext:
 
 
 class _StatusPoller:
-    """A poller of the coordinator's status that reports changes to a `ProgressListener`."""
+    """A poller of the coordinator's status that reports changes to the screen."""
 
-    def __init__(self, run: _RunContext, record: RunRecord, audience: ProgressListener) -> None:
+    def __init__(self, run: _RunContext, record: RunRecord, screen: LocalScreen) -> None:
         self._run = run
         self._record = record
-        self._listener = audience
+        self._screen = screen
         self._changed_at = time.monotonic()
         self._progress: tuple[object, ...] = ()
         self._has_progressed = False  # a round from an earlier run may be open while the workers are still loading
@@ -274,16 +246,16 @@ class _StatusPoller:
             if not status.assignments and _rounds_ended(status) == self._run.rounds_before:
                 expected = self._run.num_workers
                 left = max(0, expected - status.clients_connected)
-                self._listener.waiting(
+                self._screen.waiting(
                     f"{left} of {expected} workers are still loading the model and data; see their logs"
                 )
                 return
             record.start_seconds = time.monotonic() - self._run.started
             record.forecast = status.forecast
-            self._listener.begins(status)
+            self._screen.begins(status)
         await self._report_rounds(stub, status)
         self._report_failures(status)
-        self._listener.moves(status)
+        self._screen.moves(status)
 
     async def _report_joins(self, stub: "status_pb2_grpc.StatusServiceAsyncStub") -> None:
         known = {client.client_id for client in self._record.clients}
@@ -291,7 +263,7 @@ class _StatusPoller:
         for client in page.clients:
             if client.client_id not in known:
                 self._record.clients.append(client)
-                self._listener.joined(client)
+                self._screen.joined(client)
 
     async def _report_rounds(self, stub: "status_pb2_grpc.StatusServiceAsyncStub", status: Status) -> None:
         ended = _rounds_ended(status)
@@ -303,20 +275,21 @@ class _StatusPoller:
         for summary in page.rounds:
             if summary.round <= ended:
                 self._record.rounds.append(summary)
-                self._listener.round_ended(summary, status)
+                self._screen.round_ended(summary, status)
 
     def _report_failures(self, status: Status) -> None:
         for assignment in status.assignments:
             failure = (status.round, status.phase, assignment.client_id, assignment.failures)
             if assignment.failures and failure not in self._reported_failures:
                 self._reported_failures.add(failure)
-                self._listener.failed(assignment)
+                self._screen.failed(assignment)
 
     def _check_progress(self, status: Status) -> None:
         if status.paused:
             raise Failed(f"the federation paused itself: {status.explanation}")
         now = time.monotonic()
-        progress = (status.clients_known, status.phase, status.round, _steps_done(status))
+        steps = [(assignment.state, assignment.step) for assignment in status.assignments]
+        progress = (status.clients_known, status.phase, status.round, steps)
         if progress != self._progress or any(each.is_advancing for each in status.assignments):
             self._has_progressed = bool(self._progress)
             self._progress = progress
@@ -334,7 +307,3 @@ class _StatusPoller:
 def _rounds_ended(status: Status) -> int:
     # A round under evaluation is already published, but has no accuracy yet.
     return max(0, status.last_round.round - (status.phase == status_pb2.PHASE_EVALUATING))
-
-
-def _steps_done(status: Status) -> tuple[tuple[int, int], ...]:
-    return tuple((assignment.state, assignment.step) for assignment in status.assignments)

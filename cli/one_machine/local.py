@@ -12,7 +12,7 @@ from rich.text import Text
 
 from raflora.cli.one_machine.federation import Export, Files, RunRecord, newest_gain, run_federation
 from raflora.cli.one_machine.processes import run_until_signal
-from raflora.cli.one_machine.screen import LocalScreen, energies
+from raflora.cli.one_machine.screen import BARS_WIDTH, LocalScreen
 from raflora.cli.reports.metrics_text import baseline_verdict
 from raflora.cli.reports.screens import metrics_screen
 from raflora.cli.support.errors import ExitCode
@@ -21,6 +21,7 @@ from raflora.cli.support.output import Format, finite, open_table, stderr_consol
 from raflora.cli.support.roles import settings_of
 from raflora.cli.watching.evaluation_screen import best_line, value_of
 from raflora.cli.watching.gains import gains_table
+from raflora.cli.watching.screens import energy_bars
 from raflora.cli.watching.training_screen import verdict_line
 from raflora.common.errors import ConfigError
 from raflora.coordinator.config import CoordinatorConfig
@@ -204,7 +205,7 @@ def _show_ending(story: RunRecord, screen: LocalScreen) -> None:
     ending = plain(story.ending.explanation)
     if story.rounds:
         ending = f"{counted(len(story.rounds), 'round')} in {human_seconds(story.total_seconds)}; {ending}"
-    screen.say(energies([story]), "", ending)
+    screen.say(energy_bars(story.last_round.partitions, BARS_WIDTH), "", ending)
     if story.ending.HasField("best"):
         screen.say(best_line(story.ending))
     if story.ending.verdict.next_step:

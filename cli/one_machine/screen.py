@@ -13,25 +13,23 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.one_machine.federation import RunRecord
 from raflora.cli.support.formatting import NOTHING, counted, human_seconds, plain, rank_range
-from raflora.cli.support.output import LiveScreen, open_table
-from raflora.cli.watching.evaluation_screen import central_line, eval_loss, headline, value_of
-from raflora.cli.watching.screens import Partitions, energy_bar, energy_bars, energy_comparison, joined_line, phase_name
+from raflora.cli.support.output import LiveScreen
+from raflora.cli.watching.evaluation_screen import central_line, eval_loss, headline
+from raflora.cli.watching.screens import Partitions, energy_bar, energy_bars, joined_line, phase_name
 from raflora.cli.watching.training_screen import change_line
 from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.aggregation.clipping import describe_change
 from raflora.v1 import status_pb2
 
 _PROGRESS_WIDTH = 30
-_BARS_WIDTH = 30
+BARS_WIDTH = 30
 _SHORT_BAR_WIDTH = 8
 _PER_SECOND = 8
-_METHOD_NAMES = {"raflora": "raFLoRA", "flexlora": "FlexLoRA"}
 
 
 class LocalScreen(LiveScreen):
-    """The `ProgressListener` that prints to the console. Use it as a context manager to restore the terminal."""
+    """The display of a federation's progress. Use it as a context manager to restore the terminal."""
 
     def __init__(self, console: Console, logs: Path | None = None) -> None:
         self._live = Live(console=console, refresh_per_second=_PER_SECOND, transient=True)
@@ -111,32 +109,9 @@ class LocalScreen(LiveScreen):
         if summary.central_metrics:
             self.say(Text("    ").append_text(central_line(summary)))
         if self._console.is_terminal:
-            self._energies = energy_bars(summary.partitions, _BARS_WIDTH)
+            self._energies = energy_bars(summary.partitions, BARS_WIDTH)
         else:
             self.say(_short_bars(summary.partitions))
-
-
-def accuracy_table(stories: Sequence[RunRecord]) -> Table:
-    """Return each site's accuracy with its copy of the final global adapter, with one column per federation."""
-    table = open_table("site", ">rank", *(f">{name_of(story)}" for story in stories))
-    measured = [{e.client_id: e for e in story.last_round.evaluations} for story in stories]
-    for site in sorted(measured[0].values(), key=lambda evaluation: (evaluation.lora_rank, evaluation.client_id)):
-        found = (value_of(by_client[site.client_id].metrics, "accuracy") for by_client in measured)
-        table.add_row(plain(site.client_id), str(site.lora_rank), *found)
-    return table
-
-
-def energies(stories: Sequence[RunRecord]) -> RenderableType:
-    """Return the last round's energy bars, for one federation or for two side by side."""
-    partitions = [story.last_round.partitions for story in stories]
-    if len(stories) == 1:
-        return energy_bars(partitions[0], _BARS_WIDTH)
-    return energy_comparison(name_of(stories[0]), partitions[0], name_of(stories[1]), partitions[1])
-
-
-def name_of(story: RunRecord) -> str:
-    """Return the method's name as it is spelled in papers."""
-    return _METHOD_NAMES.get(story.method, story.method)
 
 
 def _progress_line(status: status_pb2.FederationStatus) -> Table:
