@@ -14,7 +14,7 @@ Commands are registered by import path and loaded on use, so `raflora status` ne
 
 import os
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from cyclopts import App, CycloptsError, Group, MissingArgumentError, Parameter, UnusedCliTokensError
 from rich.console import Console
@@ -137,15 +137,13 @@ def _usage_message(error: CycloptsError) -> str:
 def _never_fail_on_encoding() -> None:
     # In a latin-1 terminal, a progress bar must print as question marks instead of raising.
     for stream in (sys.stdout, sys.stderr):
-        reconfigure = getattr(stream, "reconfigure", None)
-        if reconfigure is not None:
+        if reconfigure := getattr(stream, "reconfigure", None):
             reconfigure(errors="replace")
 
 
 def _report_error(message: str, code: ExitCode) -> int:
-    lines: Iterable[str] = message.splitlines() or [""]
     console = Console(stderr=True, markup=False, highlight=False, emoji=False, soft_wrap=True)
-    for line in lines:
+    for line in message.splitlines() or [""]:
         console.print(Text(plain(line), style="red"))
     return code
 

@@ -2,7 +2,6 @@
 
 import os
 import stat
-import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -123,8 +122,3 @@ def _digest_of(key: bytes) -> str:
         return digest_of_key(private_key(key).public_key())
     except (*MALFORMED, NotAuthenticated):
         return ""
-
-
-def hint(sentence: str) -> None:
-    """Print a note to standard error, so that standard output stays machine-readable."""
-    print(sentence, file=sys.stderr)

@@ -14,9 +14,8 @@ from cyclopts import Parameter
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn
 
-from raflora.cli.admin.authority import hint
 from raflora.cli.support.formatting import plain
-from raflora.cli.support.output import Format
+from raflora.cli.support.output import Format, hint
 from raflora.cli.support.roles import existing_folder
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings

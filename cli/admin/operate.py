@@ -3,46 +3,42 @@
 Each command makes one AdminService call and prints the resulting state of the federation.
 """
 
-import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Annotated, Any
 
 from cyclopts import Parameter
 from cyclopts.types import UInt32
 
-from raflora.cli.support.connection import Connection
+from raflora.cli.support.connection import Connection, admin_stub
 from raflora.cli.support.formatting import plain
-from raflora.cli.support.output import Format, print_json
+from raflora.cli.support.output import Format, hint, print_json
 from raflora.cli.watching.training_screen import describe_training
 from raflora.common.errors import ConfigError
-from raflora.common.transport.connection import reach
-from raflora.v1 import admin_pb2, admin_pb2_grpc
+from raflora.v1 import admin_pb2
 
 
 async def pause(*, connection: Connection = Connection()) -> None:
     """Stop opening new rounds; the open round continues."""
-    async with _admin(connection) as stub:
+    async with admin_stub(connection) as stub:
         _print(await stub.Pause(admin_pb2.PauseRequest(), timeout=connection.timeout_seconds))
 
 
 async def resume(*, connection: Connection = Connection()) -> None:
     """Resume a paused federation, or start round 1 without waiting for invited sites."""
-    async with _admin(connection) as stub:
+    async with admin_stub(connection) as stub:
         _print(await stub.Resume(admin_pb2.ResumeRequest(), timeout=connection.timeout_seconds))
 
 
 async def close_round(round: UInt32, /, *, connection: Connection = Connection()) -> None:
     """Close the open round now, with the updates received so far."""
     request = admin_pb2.CloseRoundRequest(round=round)
-    async with _admin(connection) as stub:
+    async with admin_stub(connection) as stub:
         _print(await stub.CloseRound(request, timeout=connection.timeout_seconds))
 
 
 async def abort_round(round: UInt32, /, *, connection: Connection = Connection()) -> None:
     """Discard the updates of the open round and restart it."""
     request = admin_pb2.AbortRoundRequest(round=round)
-    async with _admin(connection) as stub:
+    async with admin_stub(connection) as stub:
         _print(await stub.AbortRound(request, timeout=connection.timeout_seconds))
 
 
@@ -55,21 +51,15 @@ async def evict(
 ) -> None:
     """Evict a client and drop its update for the open round."""
     request = admin_pb2.EvictClientRequest(client_id=client_id, reason=reason)
-    async with _admin(connection) as stub:
+    async with admin_stub(connection) as stub:
         _print(await stub.EvictClient(request, timeout=connection.timeout_seconds))
 
 
 async def set_rank(client_id: str, lora_rank: UInt32, /, *, connection: Connection = Connection()) -> None:
     """Change a client's rank, starting with the next round."""
     request = admin_pb2.SetClientRankRequest(client_id=client_id, lora_rank=lora_rank)
-    async with _admin(connection) as stub:
+    async with admin_stub(connection) as stub:
         _print(await stub.SetClientRank(request, timeout=connection.timeout_seconds))
-
-
-@asynccontextmanager
-async def _admin(connection: Connection) -> AsyncIterator["admin_pb2_grpc.AdminServiceAsyncStub"]:
-    async with reach(connection) as channel:
-        yield admin_pb2_grpc.AdminServiceStub(channel)
 
 
 async def set_(*settings: str, format: Format = "table", connection: Connection = Connection()) -> None:
@@ -81,11 +71,11 @@ async def set_(*settings: str, format: Format = "table", connection: Connection 
     file as it is: the journal keeps the change.
     """
     request = admin_pb2.SetTrainingRequest(settings=_pairs(settings))
-    async with _admin(connection) as stub:
+    async with admin_stub(connection) as stub:
         answer = await stub.SetTraining(request, timeout=connection.timeout_seconds)
     _print_change(answer, format, "nothing changed: the settings already have these values")
     if answer.warning:
-        print(f"warning: {plain(answer.warning)}", file=sys.stderr)
+        hint(f"warning: {plain(answer.warning)}")
 
 
 async def rollback(round: UInt32, /, *, format: Format = "table", connection: Connection = Connection()) -> None:
@@ -95,7 +85,7 @@ async def rollback(round: UInt32, /, *, format: Format = "table", connection: Co
     The open round starts again. `raflora status` lists the rounds whose adapters are kept.
     """
     request = admin_pb2.RollBackRequest(round=round)
-    async with _admin(connection) as stub:
+    async with admin_stub(connection) as stub:
         answer = await stub.RollBack(request, timeout=connection.long_timeout_seconds)
     _print_change(answer, format, f"nothing changed: the adapter of round {round} is the global adapter")
 

@@ -8,12 +8,11 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from raflora.cli.admin.authority import operator_folder
-from raflora.cli.support.connection import Connection
+from raflora.cli.support.connection import Connection, admin_stub
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.support.output import Format, print_json
 from raflora.cli.watching.listings import list_clients
-from raflora.common.transport.connection import reach
-from raflora.v1 import admin_pb2, admin_pb2_grpc
+from raflora.v1 import admin_pb2
 
 
 async def remove(
@@ -39,8 +38,7 @@ async def remove(
         connection = replace(connection, identity=operator_folder(folder))
     withdrawn = {c.client_id for c in (await list_clients(connection)).clients if c.membership == "withdrawn"}
     request = admin_pb2.RemoveSiteRequest(site=name, preview=preview, retrain=retrain)
-    async with reach(connection) as channel:
-        stub = admin_pb2_grpc.AdminServiceStub(channel)
+    async with admin_stub(connection) as stub:
         removed = await stub.RemoveSite(request, timeout=connection.long_timeout_seconds)
     if format == "json":
         print_json(removed)

@@ -12,9 +12,9 @@ from cyclopts import App, Parameter
 from cyclopts.types import PositiveFloat, PositiveInt
 from rich.table import Table
 
-from raflora.cli.admin.authority import DEFAULT_FOLDER, AuthorityAccess, AuthorityFolder, hint, open_authority
+from raflora.cli.admin.authority import DEFAULT_FOLDER, AuthorityAccess, AuthorityFolder, open_authority
 from raflora.cli.support.formatting import NOTHING, counted
-from raflora.cli.support.output import Format, check_replaceable, print_screen
+from raflora.cli.support.output import Format, check_replaceable, hint, print_screen
 from raflora.common.auth.join_token import TOKEN_PREFIX
 from raflora.common.errors import ConfigError
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS

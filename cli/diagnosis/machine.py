@@ -198,11 +198,9 @@ def check_model(config: ModelConfig) -> Check:
 
 
 def is_cached(config: ModelConfig) -> bool:
-    """Return whether the Hub model is in the local cache, or True if that cannot be checked."""
-    try:
-        from huggingface_hub import try_to_load_from_cache  # noqa: PLC0415 - installed with the training libraries
-    except ImportError:
-        return True
+    """Return whether the Hub model is in the local cache."""
+    from huggingface_hub import try_to_load_from_cache  # noqa: PLC0415 - slow to import
+
     try:
         return isinstance(try_to_load_from_cache(config.path, "config.json", revision=config.revision), str)
     except ValueError:  # not a valid Hub ID

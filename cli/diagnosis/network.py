@@ -193,8 +193,6 @@ async def _handshake(channel: grpc.aio.Channel, target: Target) -> list[Check]:
         checks.append(_allowed(target.site, handshake_result_of(answer)))
         named = check_classes(target.site, answer.model.task, answer.model.labels)
         checks += await asyncio.to_thread(list, named)
-    if not answer.wall_time_seconds:
-        return [*checks, ok("clock", "the coordinator does not report its time")]
     return [*checks, clock(answer.wall_time_seconds - (asked_at + answered_at) / 2)]
 
 

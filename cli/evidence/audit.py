@@ -17,7 +17,7 @@ from raflora.cli.joining.deidentify import NO_CLASSIFIER
 from raflora.cli.results import privacy_section as words
 from raflora.cli.results.evaluate import is_merged
 from raflora.cli.results.origin import privacy_section, read_origin, record_from
-from raflora.cli.support.connection import Connection
+from raflora.cli.support.connection import Connection, admin_stub
 from raflora.cli.support.errors import ExitCode, Failed
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import Format, open_table, print_screen, stderr_console, stdout_console
@@ -39,8 +39,7 @@ from raflora.common.system.durable import write_durably
 from raflora.common.tasks import task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.disclosure import SHARED_NOISE
-from raflora.common.transport.connection import reach
-from raflora.v1 import admin_pb2, admin_pb2_grpc
+from raflora.v1 import admin_pb2
 from raflora.worker.adapter_files.layer_names import renamed, text_only_name
 from raflora.worker.adapter_files.peft_format import WEIGHTS_FILE, read_peft_folder
 from raflora.worker.agent.identifier_results import record_identifier_test, record_verdict
@@ -267,10 +266,8 @@ def _without_verdict(text: str, format: Format) -> int:
 
 
 async def _at_all_sites(connection: Connection, format: Format, *, again: bool) -> int:
-    async with reach(connection) as channel:
-        stub = admin_pb2_grpc.AdminServiceStub(channel)
-        request = admin_pb2.AuditSitesRequest(again=again)
-        answer = await stub.AuditSites(request, timeout=connection.timeout_seconds)
+    async with admin_stub(connection) as stub:
+        answer = await stub.AuditSites(admin_pb2.AuditSitesRequest(again=again), timeout=connection.timeout_seconds)
     section = privacy_section(record_from(answer.privacy), with_names=True)
     if answer.is_pending or (found := section.leakage) is None:
         pending = f"requested: {plain(answer.explanation)}\nrun this command again for the result"
@@ -303,12 +300,8 @@ def _export_in(folder: Path, past: TrainingHistory) -> tuple[Export, str]:
     name = "this site's own model" if origin.is_site_model else "the global adapter"
     digest = digest_of_file(folder / WEIGHTS_FILE)
     what = f"{name} of round {origin.round}, SHA-256 {digest}"
-    return Export(
-        in_standard_units(adapter, origin.task, origin.labels),
-        scaling,
-        OWN_MODEL if origin.is_site_model else origin.round,
-        digest,
-    ), what
+    number = OWN_MODEL if origin.is_site_model else origin.round
+    return Export(in_standard_units(adapter, origin.task, origin.labels), scaling, number, digest), what
 
 
 def _most_exposed(measured: Measurements, found: Findings) -> list[dict[str, Any]]:

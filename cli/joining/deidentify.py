@@ -2,18 +2,16 @@
 
 import json
 import shlex
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from raflora.cli.joining.lines import print_section
-from raflora.cli.support.formatting import plain
-from raflora.cli.support.output import Format, load_libraries, stderr_console
+from raflora.cli.support.formatting import plain, split_commas
+from raflora.cli.support.output import Format, hint, load_libraries, stderr_console, with_bar
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
@@ -115,8 +113,7 @@ def _job(config: WorkerConfig, out: Path, secret: Path, options: SearchOptions) 
     lexicon.check_locale(options.locale)
     listed, num_short = value_lists.listed_values(options.list_)
     search = detection.Search(listed, value_lists.kept_values(options.keep), options.locale)
-    named = [name.strip() for entry in options.columns for name in entry.split(",") if name.strip()]
-    records = input_records.open_input(config.data, named, offline=config.model.offline)
+    records = input_records.open_input(config.data, list(split_commas(options.columns)), offline=config.model.offline)
     short = f"{num_short:,} listed values are too short to be searched for: a number needs 4 characters, and a name 2."
     return run.Job(records, out, secret, search, [short] if num_short else [], options.independent)
 
@@ -127,7 +124,7 @@ def _classifier(name: str, model: ModelConfig) -> Classifier:
     from raflora.worker.trainer.tasks.task import ModelError  # noqa: PLC0415
 
     if name == DEFAULT_CLASSIFIER and not model.offline:
-        print(f"Looking up {name}; its first use downloads 2.8 GB ...", file=sys.stderr, flush=True)
+        hint(f"Looking up {name}; its first use downloads 2.8 GB ...")
     try:
         return classifier_named(name, model)
     except ModelError as error:
@@ -139,13 +136,9 @@ def _classifier(name: str, model: ModelConfig) -> Classifier:
 
 def _tracked(rows: Iterable[Row], doing: str, total: int | None) -> Iterator[Row]:
     """Show a bar on a terminal, and otherwise a line now and then."""
-    console = stderr_console()
-    if not console.is_terminal:
-        yield from with_progress(rows, doing, total=total)
-        return
-    columns = TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
-    with Progress(*columns, console=console, transient=True, speed_estimate_period=600) as progress:
-        yield from progress.track(rows, total=total, description=doing)
+    if stderr_console().is_terminal:
+        return with_bar(rows, doing, total, speed_seconds=600)
+    return with_progress(rows, doing, total=total)
 
 
 def _print(report: Report) -> None:

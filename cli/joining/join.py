@@ -23,7 +23,7 @@ from raflora.cli.joining.data_findings import (
 from raflora.cli.joining.lines import Line, for_output
 from raflora.cli.joining.max_length import record_choice, was_chosen
 from raflora.cli.joining.preview import consent_settings, review_lines
-from raflora.cli.joining.shared_noise import check_pinned_keys, is_new_consent, shared_noise_settings
+from raflora.cli.joining.shared_noise import check_pinned_keys, is_new_consent
 from raflora.cli.joining.worker_settings import Settings, parse_overrides, worker_config, write_settings
 from raflora.cli.planning.probe import probe
 from raflora.cli.planning.probe_federation import handshake_from_coordinator
@@ -160,7 +160,7 @@ async def _confirmed(
     proposed = with_policy_file(_draft(settings))
     if handshake.protection is Protection.PRIVATE and is_new_consent(proposed, earlier):
         check_pinned_keys(proposed)
-        settings |= parse_overrides(shared_noise_settings())
+        settings |= {"policy.privacy.require_consistency_round": True}  # so that no coordinator can weaken the terms
     draft = _draft(settings)
     effective = with_policy_file(draft)
     found = detected(draft, handshake)

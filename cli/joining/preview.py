@@ -42,6 +42,7 @@ from raflora.common.reports.quantities import (
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
+from raflora.common.text.formatting import some_and_count
 from raflora.worker.agent.guard.policy import freezes_token_layers, has_builtin_steps
 from raflora.worker.agent.guard.report_offer import (
     is_summing,
@@ -461,19 +462,15 @@ def _counts(summary: DataSummary, names: Sequence[str], task: str) -> Iterator[s
                 total = records if split == "training" else 0
             pairs = zip(names, counts, strict=True)
             listed = [f"{name} {count_and_share(n, total) if total else format(n, ',')}" for name, n in pairs]
-            yield Line(f"{split}: {_first(listed)}")
+            yield Line(f"{split}: {some_and_count(listed, _MAX_LISTED)}")
     if summary.lengths:
         bins = zip(length_names(LENGTH_EDGES), summary.lengths, strict=True)
         yield Line(f"tokens: {', '.join(f'{name}: {count:,}' for name, count in bins if count)}")
         truncated = f"truncated at {summary.max_length} tokens: {count_and_share(summary.num_truncated, records)}"
         yield truncated if summary.num_truncated else Line(truncated)
     if absent := [name for name, count in zip(names, summary.class_counts, strict=False) if not count]:
-        yield f"! no training examples of {_first(absent)}"
+        yield f"! no training examples of {some_and_count(absent, _MAX_LISTED)}"
     yield from (f"! {finding}" for finding in site_findings(summary))
-
-
-def _first(items: Sequence[str]) -> str:
-    return ", ".join(items[:_MAX_LISTED]) + (f" and {len(items) - _MAX_LISTED} more" if items[_MAX_LISTED:] else "")
 
 
 def _sums(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:

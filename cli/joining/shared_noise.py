@@ -40,11 +40,6 @@ def check_pinned_keys(config: WorkerConfig) -> None:
     )
 
 
-def shared_noise_settings() -> list[str]:
-    """Return the settings that record a new consent, so that no coordinator can weaken its terms."""
-    return ["policy.privacy.require_consistency_round=true"]
-
-
 def shared_noise_lines(config: WorkerConfig) -> Iterator[str]:
     """State who adds the noise of a site with a budget, on whom it then relies, and the worst-case epsilon."""
     if (budget := config.policy.privacy) is None:

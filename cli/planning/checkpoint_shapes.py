@@ -7,7 +7,6 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
-from importlib.util import find_spec
 from math import prod
 from typing import Any
 
@@ -25,6 +24,7 @@ from raflora.cli.setup.model_files import (
 from raflora.cli.setup.model_heads import POOLER, TEXTS, families_in, needs_pooler
 from raflora.cli.setup.model_layers import ALL_LINEAR
 from raflora.cli.support.formatting import named
+from raflora.cli.support.output import has_torch
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.target_range import output_names
@@ -124,7 +124,7 @@ def exact_shapes(config: CoordinatorConfig, model: str) -> tuple[AdapterSpec, Ba
 def image_tokens_note(model: str, image_size: int | None, max_length: int, *, offline: bool) -> str:
     """Return a note with the tokens of one image, from the model's processor. No weights are read or downloaded."""
     unknown = f"The {max_length:,} tokens of an example include its images, whose tokens were not counted"
-    if find_spec("torch") is None or find_spec("transformers") is None:
+    if not has_torch():
         return f"{unknown}: that needs raflora[worker]."
     from raflora.worker.trainer.model.base_model import resolve_folder  # noqa: PLC0415 - torch is slow and optional
     from raflora.worker.trainer.tasks.vision.processor import VisionProcessor  # noqa: PLC0415

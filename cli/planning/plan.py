@@ -5,7 +5,6 @@ import json
 import sys
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -31,8 +30,7 @@ from raflora.cli.setup.init_model import prompt_for_model
 from raflora.cli.setup.init_options import FinishIn, FromAdapter, ModelOptions, UpdateOptions
 from raflora.cli.setup.model_files import MetadataUnavailable, local_copy, read_metadata
 from raflora.cli.support.base_location import noted_base
-from raflora.cli.support.errors import Failed
-from raflora.cli.support.output import Format, load_libraries, print_screen
+from raflora.cli.support.output import Format, has_torch, load_libraries, print_screen, require_torch
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError, RafloraError, WrongRank
 from raflora.common.lora.adapter import AdapterSpec, check_rank
@@ -282,8 +280,7 @@ def _local_model(config: CoordinatorConfig, federation: Path | None) -> str:
 
 def _timings(config: CoordinatorConfig, data: Path, model: str, step: SiteStep, *, offline: bool) -> Timings:
     """Rehearse a site with these records, the --worker file's model and data settings, and the options."""
-    if find_spec("torch") is None or find_spec("peft") is None:
-        raise Failed('--data needs torch and peft; install them with: pip install "raflora[worker]"')
+    require_torch("--data")
     if config.model.task == CUSTOM:
         raise ConfigError("--data cannot time a custom training script; give its speed with --tokens-per-second")
     from raflora.cli.planning.rehearsal import rehearse  # noqa: PLC0415 - it imports most of the worker
@@ -449,7 +446,7 @@ def _base_in(path: Path) -> BaseFacts:
 
 def _shapes_of_model(config: CoordinatorConfig, model: str, *, offline: bool) -> tuple[AdapterSpec, BaseFacts]:
     try:
-        if find_spec("torch") is None or find_spec("transformers") is None:
+        if not has_torch():
             spec, base = estimate_shapes(config, _source_of(model, offline=offline))
         else:
             source = local_copy(model)

@@ -2,7 +2,6 @@
 
 import json
 from dataclasses import dataclass
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, TypeVar
 
@@ -11,8 +10,8 @@ from cyclopts.types import PositiveFloat, PositiveInt
 
 from raflora.cli.planning.probe_federation import handshake_from_coordinator, handshake_from_file
 from raflora.cli.planning.probe_screen import ProbeReport, ProbeScreen, as_json, screen_of
-from raflora.cli.support.errors import ExitCode, Failed
-from raflora.cli.support.output import Format, print_screen
+from raflora.cli.support.errors import ExitCode
+from raflora.cli.support.output import Format, print_screen, require_torch
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import BaseModelMismatch, ConfigError
 from raflora.common.modes import TrainedParts
@@ -134,16 +133,13 @@ def _check(settings: WorkerConfig, asked: LaunchOptions, measuring: ProbeOptions
             "measure one process with the full base model; set rank and batch_size in worker.toml manually, starting "
             "with small values"
         )
-    if find_spec("torch") is None or find_spec("peft") is None:
-        raise Failed('`raflora probe` needs torch and peft; install them with: pip install "raflora[worker]"')
+    require_torch("`raflora probe`")
 
 
 def _search_space(
     settings: WorkerConfig, asked: LaunchOptions, handshake: HandshakeResult, measuring: ProbeOptions
 ) -> SearchSpace:
     batch_size = measuring.batch_size or handshake.batch_size
-    if not batch_size:
-        raise ConfigError("this version of the coordinator does not report its batch size; pass --batch-size N")
     is_private = settings.policy.privacy is not None
     quantizations = quantizations_for(is_private=is_private)
     return SearchSpace(

@@ -359,8 +359,7 @@ def _notes(plan: FederationPlan, assumed: PlanAssumptions) -> list[str]:
         notes.append(f"{counted(guessed, 'site')} not probed: assumed to match the slowest site of the same rank.")
     if not assumed.whole_time:
         notes.append("--data FILE measures the whole time on this machine, with joining and the work after the rounds.")
-    slow = [level.rank for level in plan.levels if not level.training_seconds]
-    if slow:
+    if slow := [level.rank for level in plan.levels if not level.training_seconds]:
         notes.append(
             f"The round time is unknown because the training time at rank {', '.join(map(str, slow))} is unknown: pass "
             f"{' and '.join(_missing_for_time(inputs, slow))}."

@@ -4,7 +4,7 @@ import json
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass, field
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -16,7 +16,7 @@ from raflora.cli.prediction.loading import Export, data_settings, inference_of, 
 from raflora.cli.results.evaluate import BaseModelOptions, is_merged
 from raflora.cli.results.preprocessing import varying_note
 from raflora.cli.support.formatting import counted, plain, plain_lines
-from raflora.cli.support.output import Format
+from raflora.cli.support.output import Format, hint
 from raflora.cli.support.site_model import adapter_in
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.settings import configure_cpu_kernels
@@ -81,19 +81,13 @@ def chat(
     inference = inference_of(export, base, batch_size=1, max_new_tokens=max_new_tokens)
     silence_libraries()
     for note in (*export.notes, *inference.notes):
-        _note(f"warning: {plain(note)}")
+        hint(f"warning: {plain(note)}")
     if export.origin.defaults.varying and not system:
-        _note(f"warning: {plain(varying_note(export.origin))}{' (--system)' * bool(export.config.chat)}")
+        hint(f"warning: {plain(varying_note(export.origin))}{' (--system)' * bool(export.config.chat)}")
     model = inference.chat(system, variables)
-    conversation = _Conversation(
-        model,
-        has_adapter=not is_merged(folder),
-        is_json=format == "json",
-        has_vision=has_vision,
-        has_history=has_history,
-    )
-    conversation.images = images
-    _converse(conversation)
+    has_adapter = not is_merged(folder)
+    is_json = format == "json"
+    _converse(_Conversation(model, images, has_adapter, has_vision, has_history, is_json))
 
 
 def _converse(conversation: "_Conversation") -> None:
@@ -106,7 +100,7 @@ def _converse(conversation: "_Conversation") -> None:
         except (RafloraError, KeyboardInterrupt) as error:
             if not sys.stdin.isatty():
                 raise
-            _note(plain(str(error)) or "Stopped. This answer is not part of the conversation.")
+            hint(plain(str(error)) or "Stopped. This answer is not part of the conversation.")
 
 
 def _has_history(export: Export, *, is_wanted: bool | None) -> bool:
@@ -114,27 +108,27 @@ def _has_history(export: Export, *, is_wanted: bool | None) -> bool:
     if not export.config.chat:
         if is_wanted:
             raise ConfigError(f"--history: {export.folder} was not trained with a chat template, so it has no turns")
-        _note("This model's prompt format has no turns, so it sees each message without the earlier ones.")
+        hint("This model's prompt format has no turns, so it sees each message without the earlier ones.")
         return False
     if is_wanted is None and not export.origin.defaults.has_history:
-        _note("This model was trained on single questions, so it sees each one alone; --history adds the earlier ones.")
+        hint("This model was trained on single questions, so it sees each one alone; --history adds the earlier ones.")
         return False
     return is_wanted is not False
 
 
+@dataclass
 class _Conversation:
     """The history, and which of the two models answers."""
 
-    def __init__(self, model: "Chat", *, has_adapter: bool, is_json: bool, has_vision: bool, has_history: bool) -> None:
-        self._has_history = has_history
-        self.images: list[dict[str, str]] = []  # for the next message
-        self._has_vision = has_vision
-        self._model = model
-        self._has_adapter = has_adapter
-        self._is_json = is_json
-        self._history: list[Exchange] = []
-        self._last: tuple[list[Exchange], Content] | None = None  # the last question, and the history before it
-        self._speaker = "adapter"
+    model: "Chat"
+    images: list[dict[str, str]]  # for the next message
+    has_adapter: bool
+    has_vision: bool
+    has_history: bool
+    is_json: bool
+    _history: "list[Exchange]" = field(default_factory=list)
+    _last: "tuple[list[Exchange], Content] | None" = None  # the last question, and the history before it
+    _speaker: str = "adapter"
 
     def handle(self, message: str) -> None:
         """Run a command or answer a message. Raises ConfigError, DataError or ModelError."""
@@ -142,8 +136,8 @@ class _Conversation:
             case "":
                 pass
             case "/help":
-                _note(_HELP)
-            case "/base" if not self._has_adapter:
+                hint(_HELP)
+            case "/base" if not self.has_adapter:
                 raise ConfigError("/base: a merged model has no adapter to switch off; export without --merged")
             case "/base" | "/adapter" as command:
                 self._speaker = command.removeprefix("/")
@@ -163,7 +157,7 @@ class _Conversation:
     def _handle_images(self, command: str) -> None:
         name, _, file = command.partition(" ")
         if name == "/image":
-            self.images.append(_image_part(Path(file.strip().strip("'\"")), has_vision=self._has_vision))
+            self.images.append(_image_part(Path(file.strip().strip("'\"")), has_vision=self.has_vision))
         elif command != "/send":
             raise ConfigError(f"{command:.40}: no such command; see /help, or start a message with // for /")
         elif not self.images:
@@ -180,20 +174,20 @@ class _Conversation:
         self._last = (history, question)
         self._write(f"{self._speaker}> ")
         try:
-            reply = self._model.reply(history, question, uses_adapter=self._speaker == "adapter", write=self._write)
+            reply = self.model.reply(history, question, uses_adapter=self._speaker == "adapter", write=self._write)
         finally:
             self._write("\n")
-        if self._has_history:
+        if self.has_history:
             self._history = [*history[reply.num_left_out :], (question, reply.content)]
-        if self._is_json:
+        if self.is_json:
             print(json.dumps({"model": self._speaker, "prompt": question, **asdict(reply)}), flush=True)
         if reply.num_left_out:
-            _note(f"The model's context is full, so it has lost the first {counted(reply.num_left_out, 'exchange')}.")
+            hint(f"The model's context is full, so it has lost the first {counted(reply.num_left_out, 'exchange')}.")
         if reply.is_cut:
-            _note(f"The answer was cut at {counted(self._model.options.max_new_tokens, 'token')} (--max-new-tokens).")
+            hint(f"The answer was cut at {counted(self.model.options.max_new_tokens, 'token')} (--max-new-tokens).")
 
     def _write(self, text: str) -> None:
-        if not self._is_json:
+        if not self.is_json:
             print(plain_lines(text), end="", flush=True)
 
 
@@ -220,7 +214,7 @@ def _messages() -> Iterator[str]:
     if is_terminal:
         with suppress(ImportError):
             import_module("readline")  # gives `input` line editing and a history
-        _note(_HELP)
+        hint(_HELP)
     lines = list[str]()
     with suppress(EOFError):
         while True:
@@ -240,9 +234,5 @@ def _checked(line: str) -> str:
         problem = f"the input is not valid {sys.stdin.encoding}"
         if not sys.stdin.isatty():
             raise ConfigError(f"{problem}; convert it, for example with iconv")
-        _note(f"warning: {problem}, so some bytes are read as ?")
+        hint(f"warning: {problem}, so some bytes are read as ?")
     return valid.removeprefix("\ufeff")
-
-
-def _note(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
 Results = Sequence[tuple[Row, ComparedRecord | None]]  # None for a skipped record
 _MAX_PRINTED = 10
-_COLUMNS = ("base_prediction", "prediction", "base_loss", "loss", "base_rouge_l", "rouge_l")
-_COLUMNS_OF_CUTS = ("base_prediction_truncated", "prediction_truncated")
+_FIELDS = {"prediction": "text", "loss": "loss", "rouge_l": "rouge_l", "prediction_truncated": "is_cut"}  # by column
+_COLUMNS = [f"{model}{column}" for column in _FIELDS for model in ("base_", "")]
 
 
 def report_comparison(results: Results, survey: "Survey", out: Path | None, *, is_json: bool) -> None:
@@ -34,7 +34,7 @@ def report_comparison(results: Results, survey: "Survey", out: Path | None, *, i
     if out is not None and out.suffix.lower() == PAGE_SUFFIX:
         write_durably(out, comparison_page(records, notes))
     elif out is not None:
-        with writer_to(out, column_names(survey.columns, _COLUMNS + _COLUMNS_OF_CUTS)) as write:
+        with writer_to(out, column_names(survey.columns, _COLUMNS)) as write:
             for number, (row, record) in enumerate(results, start=1):
                 write([number, *map(row.values.get, survey.columns), *_cells(record)])
     if is_json:
@@ -51,19 +51,8 @@ def report_comparison(results: Results, survey: "Survey", out: Path | None, *, i
 
 def _cells(record: ComparedRecord | None) -> Sequence[Any]:
     if record is None:
-        return [None] * len(_COLUMNS + _COLUMNS_OF_CUTS)
-    base = record.base
-    adapter = record.adapter
-    return [
-        base.text,
-        adapter.text,
-        base.loss,
-        adapter.loss,
-        base.rouge_l,
-        adapter.rouge_l,
-        base.is_cut,
-        adapter.is_cut,
-    ]
+        return [None] * len(_COLUMNS)
+    return [getattr(answer, name) for name in _FIELDS.values() for answer in (record.base, record.adapter)]
 
 
 def _side_by_side(records: Sequence[ComparedRecord]) -> Table:

@@ -1,14 +1,12 @@
 """`raflora predict`: write an exported model's predictions for a file, and their metrics if the file has labels."""
 
 import json
-from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from cyclopts import Parameter
 from cyclopts.types import PositiveInt
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from raflora.cli.prediction.answer_report import answer_report
 from raflora.cli.prediction.comparing import report_comparison
@@ -25,7 +23,7 @@ from raflora.cli.reports.metrics_text import baseline_verdict
 from raflora.cli.reports.screens import metrics_screen
 from raflora.cli.results.evaluate import BaseModelOptions, is_merged
 from raflora.cli.support.formatting import counted, plain
-from raflora.cli.support.output import Format, print_screen, stderr_console, to_json
+from raflora.cli.support.output import Format, print_screen, stderr_console, to_json, with_bar
 from raflora.cli.support.roles import site_settings_of
 from raflora.cli.support.site_model import adapter_in
 from raflora.common.errors import ConfigError
@@ -43,8 +41,6 @@ from raflora.worker.trainer.quiet import silence_libraries
 if TYPE_CHECKING:
     from raflora.worker.prediction.predictor import Inference, Tally
     from raflora.worker.prediction.records import Survey
-
-Item = TypeVar("Item")
 
 
 @Parameter(name="*")
@@ -111,13 +107,13 @@ def predict(
         stderr_console().print(f"warning: {plain(note)}", soft_wrap=True)
     if compare or out is None:
         compared = inference.compare(inference.rows_in(file), reads_references=scores)
-        answers = list(_with_progress(compared, "comparing", survey.num_records))
+        answers = list(with_bar(compared, "comparing", survey.num_records))
         report_comparison(answers, survey, out, is_json=format == "json")
         return
     tally = inference.new_tally(options.match) if survey.num_labeled else None
     columns = _columns(inference, survey)
     with writer_to(out, columns.names) as write:
-        results = _with_progress(inference.run(inference.rows_in(file), tally), "predicting", survey.num_records)
+        results = with_bar(inference.run(inference.rows_in(file), tally), "predicting", survey.num_records)
         for number, (row, prediction) in enumerate(results, start=1):
             write(columns.cells(number, row, prediction))
     _report(inference, survey, tally, out, is_json=format == "json")
@@ -134,7 +130,7 @@ def _checked(inference: "Inference", file: Path, given: dict[str, Any], *, reads
     """Check all records. Raises DataError, also for a column that was named with --set but does not exist."""
     from raflora.worker.prediction.records import survey_of, warn_unread_files  # noqa: PLC0415 - needs torch
 
-    rows = _with_progress(inference.rows_in(file), "checking", None)
+    rows = with_bar(inference.rows_in(file), "checking", None)
     survey = survey_of(rows, inference.records, reads_labels=reads_labels)
     if not survey.num_records:
         raise DataError(f"{file}: holds no records")
@@ -158,17 +154,6 @@ def _columns(inference: "Inference", survey: "Survey") -> OutputColumns:
         return OutputColumns(task, (), survey.columns, has_reasoning=records.tokens.read_answer.finds_reasoning)
     bulky = getattr(config, inference.spec.input.value) if inference.spec.reads_files else ""
     return OutputColumns(task, inference.labels, survey.columns, bulky)
-
-
-def _with_progress(items: Iterable[Item], doing: str, total: int | None) -> Iterator[Item]:
-    """Yield the items, with a progress bar if standard error is a terminal."""
-    console = stderr_console()
-    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    if not console.is_terminal:
-        yield from items
-        return
-    with Progress(*columns, console=console, transient=True) as progress:
-        yield from progress.track(items, total=total, description=doing)
 
 
 def _report(inference: "Inference", survey: "Survey", tally: "Tally | None", out: Path, *, is_json: bool) -> None:

@@ -9,6 +9,7 @@ from typing import TypeAlias
 
 from raflora.cli.support.formatting import counted, plain
 from raflora.common.reports.report import beats_baseline, class_coverage, deciding_metric
+from raflora.common.text.formatting import some_and_count
 from raflora.v1 import status_pb2 as pb
 
 NOT_MEASURED = "not measured"
@@ -165,8 +166,7 @@ def _summary(report: pb.MetricsReport) -> Iterator[str]:
     sites = f" from {report.reporting_sites} of {report.sites} sites" if report.sites else ""
     yield f"Measured on {report.num_examples:,} {unit}{sites}."
     if absent := [one.name for one in report.classes if not one.support]:
-        more = f" and {len(absent) - 5} more" if len(absent) > 5 else ""
-        yield f"Not measured, because no test example was reported: {', '.join(absent[:5])}{more}."
+        yield f"Not measured, because no test example was reported: {some_and_count(absent, 5)}."
     is_binary = report.HasField("positive_class")
     chosen = [report.classes[report.positive_class]] if is_binary else _weakest_first(report)[:_MAX_SPELLED_OUT]
     for one in (one for one in chosen if "sensitivity" in one.metrics):
@@ -210,9 +210,8 @@ def _classes(report: pb.MetricsReport, most: int) -> TextTable:
 
 
 def _names(report: pb.MetricsReport) -> list[str]:
-    return [one.name for one in report.classes] + [
-        "(no label)" if _has_label_sets(report) else NO_ENTITY
-    ] * report.of_entities
+    nothing = "(no label)" if _has_label_sets(report) else NO_ENTITY
+    return [one.name for one in report.classes] + [nothing] * report.of_entities
 
 
 def _matrix(report: pb.MetricsReport) -> TextTable:

@@ -5,7 +5,7 @@ Text from sites and operators is escaped. Sites are named only if the record nam
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date
 
@@ -22,6 +22,7 @@ from raflora.common.reports.answer_scores import FIELD_F1, ROUGE_L
 from raflora.common.reports.report import Estimate, beats_baseline
 from raflora.common.tasks import Target, task_spec
 from raflora.common.telemetry.metric_names import CHANCE, LOW
+from raflora.common.text.formatting import some_and_count
 
 CARD_FILE = "README.md"
 CURVE_FILES = ("curves-federated.svg", "curves-central.svg")
@@ -52,9 +53,10 @@ _CALIBRATION = (
 
 def card_of(origin: Origin, details: ExportDetails) -> str:
     """Return the contents of README.md."""
+    what = "merged model" if details.place.merged else "LoRA adapter"
     sections = [
         *_front_matter(origin, details),
-        f"# {escaped(origin.federation)}: {_title(origin, details)}",
+        f"# {escaped(origin.federation)}: {what} for {escaped(origin.base_model)}, round {origin.round}",
         "",
         _summary(origin, details),
         "",
@@ -107,16 +109,8 @@ def _front_matter(origin: Origin, details: ExportDetails) -> Iterator[str]:
         yield f"base_model_relation: {'finetune' if merged else 'adapter'}"
     if pipeline := task_spec(origin.task).pipeline:
         yield f"pipeline_tag: {pipeline}"
-    yield "tags:"
-    for tag in ("raflora", "lora", "federated-learning", *(() if merged else ("peft",))):
-        yield f"- {tag}"
-    yield "---"
-    yield ""
-
-
-def _title(origin: Origin, details: ExportDetails) -> str:
-    what = "merged model" if details.place.merged else "LoRA adapter"
-    return f"{what} for {escaped(origin.base_model)}, round {origin.round}"
+    tags = ("raflora", "lora", "federated-learning", *(() if merged else ("peft",)))
+    yield from ("tags:", *(f"- {tag}" for tag in tags), "---", "")
 
 
 def _summary(origin: Origin, details: ExportDetails) -> str:
@@ -332,26 +326,19 @@ def _stop_tokens(origin: Origin, details: ExportDetails) -> str:
     if not origin.answer_ends:
         return ""
     named = ", ".join(f"{escaped(text)} ({number})" for text, number in origin.answer_ends.items())
-    usage = (
-        "set in generation\\_config.json" if details.place.merged else _stop_token_usage(origin.answer_ends.values())
-    )
-    return f"{named}; {usage}"
+    if details.place.merged:
+        return f"{named}; set in generation\\_config.json"
+    ends = list(origin.answer_ends.values())
+    return f'{named}; use `generate(eos_token_id={ends})`, or `"stop_token_ids": {ends}` with vLLM'
 
 
-def _stop_token_usage(numbers: Iterable[int]) -> str:
-    ends = list(numbers)
-    return f'use `generate(eos_token_id={ends})`, or `"stop_token_ids": {ends}` with vLLM'
-
-
-def _layers_of(modules: Iterable[str]) -> str:
-    names = list(modules)
+def _layers_of(names: Sequence[str]) -> str:
     endings = sorted({name.rpartition(".")[2] for name in names})
     return f"{len(names)}: {', '.join(escaped(ending) for ending in endings)}"
 
 
 def _listed(names: Sequence[str]) -> str:
-    more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
-    return ", ".join(escaped(name) for name in names[:_MAX_LISTED]) + more
+    return some_and_count([escaped(name) for name in names], _MAX_LISTED)
 
 
 def _digest(digest: str) -> str:

@@ -6,7 +6,6 @@ Partial data is kept in a hidden file named after the digest, so that the next r
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -26,19 +25,12 @@ RETRY_SECONDS = (0.0, 1.0, 2.0, 4.0, 8.0)  # one delay per consecutive failure w
 _WIRE_DTYPES = {"F32": WireDtype.FLOAT32, "BF16": WireDtype.BFLOAT16, "F16": WireDtype.FLOAT16}
 
 
-@dataclass(frozen=True)
-class Download:
-    """A completely downloaded adapter file that matches its announced digest."""
-
-    header: status_pb2.AdapterHeader
-    path: Path
-
-
 async def fetch_adapter(
     connection: Connection, rank: int, *, beside: Path, best: bool = False, round: int = 0, initial: bool = False
-) -> Download:
-    """Download the latest, best, initial or a round's adapter at `rank` (0: all), to a hidden file next to `beside`.
+) -> tuple[status_pb2.AdapterHeader, Adapter]:
+    """Download the latest, best, initial or a round's adapter at `rank` (0: all), through a file next to `beside`.
 
+    The caller must apply the scaling from the header.
     Raises Unavailable, CorruptTransfer, Failed, or the coordinator's error (NothingPublished, WrongRank).
     """
     wanted = partial(status_pb2.FetchAdapterRequest, lora_rank=rank, best=best, round=round, initial=initial)
@@ -55,7 +47,7 @@ async def fetch_adapter(
         try:
             await _fill(part, connection, request)
             part.finish(whole)
-            return Download(header, whole)
+            return header, _take_adapter(whole, header)
         except UnknownBlob:
             raise Failed("a newer adapter was published during the download; run the command again") from None
         except Unavailable:
@@ -67,17 +59,6 @@ async def fetch_adapter(
         finally:
             part.close()
         await asyncio.sleep(RETRY_SECONDS[failures - 1])
-
-
-def read_adapter(download: Download) -> Adapter:
-    """Decode the downloaded adapter. The caller must apply the scaling from the header.
-
-    Raises Failed if the file does not match its header.
-    """
-    try:
-        return decode(download.path.read_bytes(), _layout_of(download), whose="published adapter")
-    except (InvalidRequest, SafetensorError) as error:
-        raise Failed(f"the adapter from the coordinator does not match its header: {error}") from None
 
 
 async def fetch_header(connection: Connection, request: status_pb2.FetchAdapterRequest) -> status_pb2.AdapterHeader:
@@ -106,16 +87,26 @@ def _parts(
     return messages_of(status_pb2_grpc.StatusServiceStub(channel).FetchAdapter(request), connection)
 
 
-def _layout_of(download: Download) -> Layout:
+def _take_adapter(path: Path, header: status_pb2.AdapterHeader) -> Adapter:
+    """Decode the downloaded file and delete it. Raises Failed if it does not match its header."""
+    try:
+        return decode(path.read_bytes(), _layout_of(path, header), whose="published adapter")
+    except (InvalidRequest, SafetensorError) as error:
+        raise Failed(f"the adapter from the coordinator does not match its header: {error}") from None
+    finally:
+        path.unlink(missing_ok=True)
+
+
+def _layout_of(path: Path, header: status_pb2.AdapterHeader) -> Layout:
     """Build the layout from the file's shapes and dtype and the header's names. `decode` validates against it."""
-    with safe_open(download.path, framework="numpy") as file:
+    with safe_open(path, framework="numpy") as file:
         slices = {name: file.get_slice(name) for name in file.keys()}  # noqa: SIM118 - not a mapping
         shapes = {name: tuple(found.get_shape()) for name, found in slices.items()}
         dtypes = {found.get_dtype() for found in slices.values()}
     if len(dtypes) != 1 or not dtypes <= _WIRE_DTYPES.keys():
         raise AdapterMismatch(f"found the dtypes {sorted(dtypes)}; expected exactly one of {sorted(_WIRE_DTYPES)}")
     modules = []
-    for name in download.header.modules:
+    for name in header.modules:
         lora_A = shapes.pop(name_of_lora_A(name), ())
         lora_B = shapes.pop(name_of_lora_B(name), ())
         if len(lora_A) != 2 or len(lora_B) != 2:
@@ -123,4 +114,4 @@ def _layout_of(download: Download) -> Layout:
         modules.append(ModuleShape(name, out_features=lora_B[0], in_features=lora_A[1]))
     tensors = [TensorShape(name, shape) for name, shape in shapes.items()]
     spec = AdapterSpec(tuple(modules), tuple(tensors))
-    return Layout(spec, download.header.lora_rank, _WIRE_DTYPES[dtypes.pop()])
+    return Layout(spec, header.lora_rank, _WIRE_DTYPES[dtypes.pop()])

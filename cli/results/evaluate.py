@@ -18,11 +18,11 @@ from raflora.cli.results.origin import Origin, read_origin
 from raflora.cli.support.base_location import named_base
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import NOTHING, plain
-from raflora.cli.support.output import Format, check_replaceable, finite, print_screen
+from raflora.cli.support.output import Format, check_replaceable, finite, hint, print_screen
 from raflora.cli.support.site_model import adapter_in
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably
-from raflora.common.tasks import task_spec
+from raflora.common.tasks import CAUSAL_LM, task_spec
 from raflora.worker.adapter_files.model_record import RECORD_FILE
 from raflora.worker.adapter_files.peft_format import CONFIG_FILE, WEIGHTS_FILE
 
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 
 _NEEDED = ("torch", "peft", "lm_eval")
 _MODEL_CONFIG = "config.json"
-_LANGUAGE_MODEL = "causal-lm"
 
 
 @Parameter(name="*")
@@ -91,7 +90,8 @@ def evaluate(
     if asking.include_path is not None and not asking.include_path.is_dir():
         raise ConfigError(f"--include-path {asking.include_path}: is not a folder")
     check_replaceable(out, '"lm_eval": ')
-    names = _names_in(tasks)
+    if not (names := tuple(name for given in tasks for name in given.split(",") if name)):
+        raise ConfigError("--tasks: specify at least one lm-eval task, such as gsm8k")
     folder = adapter_in(folder)
     origin = _origin_of(folder)
     base_model = _base_of(folder, origin, base)
@@ -126,13 +126,6 @@ def evaluate(
         print_screen(screen_of(benchmark, scores))
 
 
-def _names_in(tasks: tuple[str, ...]) -> tuple[str, ...]:
-    names = tuple(name for given in tasks for name in given.split(",") if name)
-    if not names:
-        raise ConfigError("--tasks: specify at least one lm-eval task, such as gsm8k")
-    return names
-
-
 def _origin_of(folder: Path) -> Origin | None:
     """Return the folder's provenance record, or None for a third-party PEFT folder. Raises ConfigError."""
     if not (folder / RECORD_FILE).is_file():
@@ -142,7 +135,7 @@ def _origin_of(folder: Path) -> Origin | None:
         raise ConfigError(f"{folder}: benchmarks with images are not supported; score a file with `raflora predict`")
     if not task_spec(origin.task).is_language_model:
         raise ConfigError(
-            f"{folder}: its task is {origin.task!r}, but lm-eval only evaluates language models ({_LANGUAGE_MODEL!r})"
+            f"{folder}: its task is {origin.task!r}, but lm-eval only evaluates language models ({CAUSAL_LM!r})"
         )
     return origin
 
@@ -156,11 +149,7 @@ def _base_of(folder: Path, origin: Origin | None, base: BaseModelOptions) -> str
     if origin is None:
         if not base.model:
             raise ConfigError(f"{folder}: has no {RECORD_FILE} that names the base model; pass --model BASE")
-        print(
-            f"warning: {plain(str(folder))} has no {RECORD_FILE}; cannot verify that it was trained on "
-            f"{plain(base.model)}",
-            file=sys.stderr,
-        )
+        hint(plain(f"warning: {folder} has no {RECORD_FILE}; cannot verify that it was trained on {base.model}"))
         return base.model
     return base.model or named_base(folder, origin)
 
@@ -194,9 +183,7 @@ def screen_of(benchmark: "Benchmark", scores: "list[Score]") -> Table:
     """Render the scores as a table."""
     limited = f", at most {benchmark.limit} examples per task" if benchmark.limit else ""
     on = f" on {plain(benchmark.base_model)}" if benchmark.base_model else ", merged"
-    table = Table(title=f"{plain(str(benchmark.folder))}{on}{limited}")
-    for name in ("task", "metric", "filter"):
-        table.add_column(name)
+    table = Table("task", "metric", "filter", title=f"{plain(str(benchmark.folder))}{on}{limited}")
     for name in ("value", "± stderr", "few-shot", "examples", "base model"):
         table.add_column(name, justify="right")
     for score in scores:

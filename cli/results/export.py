@@ -6,6 +6,7 @@ Only --merged and --with-base need torch, and observer access to the coordinator
 import json
 import shutil
 import sys
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from importlib.util import find_spec
@@ -16,17 +17,10 @@ from cyclopts import Parameter
 from cyclopts.types import UInt32
 
 from raflora.cli.results.card import CARD_FILE, ExportDetails, card_of, figures_of, truncation_warning
-from raflora.cli.results.download import fetch_adapter, fetch_header, read_adapter
+from raflora.cli.results.download import fetch_adapter, fetch_header
 from raflora.cli.results.hub import check_can_push, push
 from raflora.cli.results.layer_check import LayerCheck, check_layers
-from raflora.cli.results.loading import (
-    CUSTOM_TASK,
-    FEATURES,
-    ModelLocation,
-    is_namespaced_hub_id,
-    loading_lines,
-    unknown_base,
-)
+from raflora.cli.results.loading import FEATURES, ModelLocation, is_namespaced_hub_id, loading_lines, unknown_base
 from raflora.cli.results.origin import Origin, PrivacySection, origin_of, privacy_section, read_origin, record_from
 from raflora.cli.results.preprocessing import preprocessing_warnings, write_into_merged, write_template_with_defaults
 from raflora.cli.results.prompt_format import with_prompt_format
@@ -36,7 +30,6 @@ from raflora.cli.results.sharing import audit_lines, check_may_leave, findings_o
 from raflora.cli.results.staging import files_in, prepare_destination, staged
 from raflora.cli.results.vllm import (
     ACCEPTED_RANKS,
-    Server,
     accepted_rank,
     check_served,
     pad_adapter,
@@ -50,7 +43,7 @@ from raflora.cli.support.base_location import local_base, named_base
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
-from raflora.cli.support.output import Format
+from raflora.cli.support.output import Format, require_torch
 from raflora.cli.support.site_model import adapter_in, best_in
 from raflora.cli.watching.listings import list_rounds
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
@@ -59,7 +52,7 @@ from raflora.common.lora.target_range import in_target_units
 from raflora.common.reports.calibration import with_temperature
 from raflora.common.settings import identity_folder
 from raflora.common.system.digests import digest_of_file
-from raflora.common.tasks import task_spec
+from raflora.common.tasks import CUSTOM, task_spec
 from raflora.common.transport.connection import fetch_status
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2
@@ -226,8 +219,8 @@ def _check_flags(
         raise ConfigError(f"--pad-to {form.pad_to}: vLLM supports the ranks {ranks}; omit --pad-to")
     if hub.private is not None and hub.push_to is None:
         raise ConfigError(f"{'--private' if hub.private else '--public'} requires --push-to")
-    if form.merged and (find_spec("torch") is None or find_spec("peft") is None):
-        raise Failed('--merged needs torch and peft; install them with: pip install "raflora[worker]"')
+    if form.merged:
+        require_torch("--merged")
     if hub.push_to is not None:
         check_can_push(hub.push_to)
 
@@ -250,8 +243,8 @@ def _check_gguf_flags(form: ExportOptions, base: BaseModelOptions) -> None:
         raise ConfigError("--for llama.cpp takes no --merged, --pad-to or --dtype; it prints the command that merges")
     if find_spec("gguf") is None:
         raise Failed('--for llama.cpp needs the gguf package; install it with: pip install "raflora[gguf]"')
-    if form.with_base and (find_spec("torch") is None or find_spec("peft") is None):
-        raise Failed('--with-base needs torch and peft; install them with: pip install "raflora[worker]"')
+    if form.with_base:
+        require_torch("--with-base")
 
 
 def _check_form(form: ExportOptions, origin: Origin) -> None:
@@ -260,7 +253,7 @@ def _check_form(form: ExportOptions, origin: Origin) -> None:
             f"--merged: transformers cannot load the model type of the task {FEATURES!r}, merged or not; "
             "export the adapter and load it with the printed code"
         )
-    if form.merged and origin.task == CUSTOM_TASK:
+    if form.merged and origin.task == CUSTOM:
         raise Failed(
             "--merged: only the sites' custom training script can load this base model; export the adapter, load it "
             "with the printed code, and save the result of model.merge_and_unload()"
@@ -272,19 +265,13 @@ def _check_form(form: ExportOptions, origin: Origin) -> None:
 async def _from_coordinator(connection: Connection, form: ExportOptions, *, best: bool, beside: Path) -> LoadedAdapter:
     if form.round is None and not (best or form.initial):
         best = (await fetch_status(connection)).best.round > 0  # as in the status, round 0 is no result
-    download = await fetch_adapter(
+    header, adapter = await fetch_adapter(
         connection, form.rank, beside=beside, best=best, round=form.round or 0, initial=form.initial
     )
-    try:
-        adapter = read_adapter(download)
-    except AdapterMismatch as error:
-        raise Failed(str(error)) from None
-    finally:
-        download.path.unlink(missing_ok=True)
-    origin = await _fetch_origin(connection, download.header, form)
+    origin = await _fetch_origin(connection, header, form)
     adapter = with_temperature(adapter, len(origin.labels), origin.temperature)
     latest = await _fetch_latest(connection) if origin.round and (best or form.round) else None
-    return LoadedAdapter(in_target_units(adapter, origin.task, origin.labels), download.header.scaling, origin, latest)
+    return LoadedAdapter(in_target_units(adapter, origin.task, origin.labels), header.scaling, origin, latest)
 
 
 async def _fetch_latest(connection: Connection) -> PrivacySection:
@@ -308,17 +295,13 @@ def _from_folder(folder: Path, rank: int) -> LoadedAdapter:
     known = min(adapter.rank, origin.rank)  # zero padding does not add directions
     if rank > known:
         raise WrongRank(f"rank {rank}: the adapter in {folder} supports ranks 1 to {known}")
-    adapter = _truncate(adapter, rank or known)
-    return LoadedAdapter(adapter, scaling, replace(origin, rank=adapter.rank))
+    rank = rank or known
+    modules = {name: Factors(f.lora_A[:rank], f.lora_B[:, :rank]) for name, f in adapter.modules.items()}
+    return LoadedAdapter(Adapter(modules, adapter.tensors), scaling, replace(origin, rank=rank))
 
 
 def _with_warnings(made: ExportResult, lines: list[str]) -> ExportResult:
     return replace(made, use=replace(made.use, warnings=(*made.use.warnings, *map(plain, lines))))
-
-
-def _truncate(adapter: Adapter, rank: int) -> Adapter:
-    modules = {n: Factors(f.lora_A[:rank], f.lora_B[:, :rank]) for n, f in adapter.modules.items()}
-    return Adapter(modules, adapter.tensors)
 
 
 def _write_folder(
@@ -416,9 +399,9 @@ def _write(
             task=origin.task,
             modules_to_save=list(origin.modules_to_save),
         )
+        dtype = _merge(peft, staging, origin, base) if form.merged else "float32"
     except AdapterMismatch as error:
         raise Failed(str(error)) from None
-    dtype = _merge(peft, staging, origin, base) if form.merged else "float32"
     return ExportDetails(
         rank=adapter.rank,
         written_rank=written_rank,
@@ -458,10 +441,7 @@ def _merge(peft: Path, into: Path, origin: Origin, base: BaseModelOptions) -> st
         chat_template=origin.chat_template,
         answer_ends=tuple(origin.answer_ends.values()),
     )
-    try:
-        written = merge(request, into)
-    except AdapterMismatch as error:
-        raise Failed(str(error)) from None
+    written = merge(request, into)
     shutil.rmtree(peft)
     write_into_merged(into, origin)
     return written
@@ -471,29 +451,28 @@ def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOpt
     """Return the instructions for loading and serving the folder."""
     here = replace(details.place, where=str(folder), base_model=base.model or origin.base_model)
     load = tuple(loading_lines(origin, here))
-    unknown = () if form.merged else tuple(unknown_base(here.base_model))
-    unknown += tuple(preprocessing_warnings(origin))
-    if origin.was_never_evaluated:
-        unknown += ("warning: never evaluated: nothing shows that this adapter works",)
-    elif not origin.is_evaluated:
-        unknown += ("note: this export records no scores; `raflora status` shows those of the federation",)
-    if origin.retention and origin.retention.has_clear_loss:
-        unknown += origin.retention.sentences("This adapter")
-    if origin.best and origin.best.round != origin.round:
-        unknown += (
-            f"note: this is round {origin.round}, but round {origin.best.round} is the best; --best exports it",
-        )
-    if form.merged and details.dtype == "bfloat16":
-        unknown += ("warning: bfloat16 rounds the merged weights, which can change answers; --dtype float32 does not",)
-    if truncated := truncation_warning(origin, details):
-        unknown += (f"warning: {truncated}",)
+    warnings = (*(() if form.merged else unknown_base(here.base_model)), *_notes_on(origin, details))
     if form.for_ != "vllm":
-        return Usage(load, warnings=unknown)
+        return Usage(load, warnings=warnings)
     if form.merged:
-        return Usage(
-            load, tuple(serve_merged_lines(str(folder), origin, details.dtype)), (*unknown, *unknown_request(origin))
-        )
-    server = Server(plain(here.base_model), details.written_rank, tuple(origin.answer_ends.values()), origin.asked)
-    server = replace(server, variables=origin.template_variables, has_chat_template=bool(origin.chat_template))
-    warnings = (*unknown, *warnings_for(origin), *unknown_request(origin))
-    return Usage(load, tuple(serve_lines(folder.name, str(folder), server)), warnings)
+        serve = serve_merged_lines(str(folder), origin, details.dtype)
+    else:
+        serve = serve_lines(folder, origin, plain(here.base_model), details.written_rank)
+        warnings += tuple(warnings_for(origin))
+    return Usage(load, tuple(serve), (*warnings, *unknown_request(origin)))
+
+
+def _notes_on(origin: Origin, details: ExportDetails) -> Iterator[str]:
+    yield from preprocessing_warnings(origin)
+    if origin.was_never_evaluated:
+        yield "warning: never evaluated: nothing shows that this adapter works"
+    elif not origin.is_evaluated:
+        yield "note: this export records no scores; `raflora status` shows those of the federation"
+    if origin.retention and origin.retention.has_clear_loss:
+        yield from origin.retention.sentences("This adapter")
+    if origin.best and origin.best.round != origin.round:
+        yield f"note: this is round {origin.round}, but round {origin.best.round} is the best; --best exports it"
+    if details.dtype == "bfloat16":  # only a merged model can have it
+        yield "warning: bfloat16 rounds the merged weights, which can change answers; --dtype float32 does not"
+    if truncated := truncation_warning(origin, details):
+        yield f"warning: {truncated}"

@@ -3,7 +3,6 @@
 import glob
 import re
 from collections.abc import Sequence
-from importlib.util import find_spec
 from pathlib import Path
 from typing import cast
 
@@ -19,9 +18,7 @@ def check_can_push(repository: str) -> None:
     """Check before exporting. Raises ConfigError for an invalid repository name, or Failed if not logged in."""
     if not _REPOSITORY.fullmatch(repository):
         raise ConfigError(f"--push-to {repository!r}: expected USER/REPOSITORY, for example ada/gsm8k-lora")
-    if find_spec("huggingface_hub") is None:
-        raise Failed('--push-to needs huggingface_hub; install it with: pip install "raflora[worker]"')
-    from huggingface_hub import constants, get_token  # noqa: PLC0415 - rarely needed, and optional
+    from huggingface_hub import constants, get_token  # noqa: PLC0415 - slow to import
 
     if constants.HF_HUB_OFFLINE:
         raise Failed(f"--push-to {repository}: HF_HUB_OFFLINE is set; unset it or omit --push-to")
@@ -57,13 +54,9 @@ def push(folder: Path, files: Sequence[str], repository: str, *, private: bool) 
             commit_message="raflora export",
         )
     except expected as error:
-        raise _not_pushed(folder, repository, error, private=private) from None
+        reason = plain(" ".join(str(error).split()))[:_MAX_ERROR_CHARS] or type(error).__name__
+        raise Failed(
+            f"--push-to {repository}: the upload failed: {reason}; the local folder is complete, so you can retry with "
+            f"`hf upload {repository} {folder}{' --private' * private}`"
+        ) from None
     return str(address)
-
-
-def _not_pushed(folder: Path, repository: str, error: Exception, *, private: bool) -> Failed:
-    reason = plain(" ".join(str(error).split()))[:_MAX_ERROR_CHARS] or type(error).__name__
-    return Failed(
-        f"--push-to {repository}: the upload failed: {reason}; the local folder is complete, so you can retry with "
-        f"`hf upload {repository} {folder}{' --private' * private}`"
-    )

@@ -5,12 +5,12 @@ vLLM ignores a layer that it does not find, so an adapter with other names would
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from importlib.util import find_spec
 from pathlib import Path
 
 from raflora.cli.results.origin import Origin
 from raflora.cli.setup.model_files import MetadataUnavailable, read_tensor_names
 from raflora.cli.support.formatting import named, plain
+from raflora.cli.support.output import has_torch
 from raflora.common.errors import RafloraError
 from raflora.common.tasks import CUSTOM, task_spec
 from raflora.worker.adapter_files.layer_names import are_multimodal, loaded_name, published_name
@@ -66,7 +66,7 @@ def check_layers(layers: Collection[str], origin: Origin, checkpoint: str, *, is
             return LayerCheck(count, after_renaming, is_renamed=True)
     if not missing or is_served:
         return LayerCheck(count, missing)
-    if not (find_spec("torch") and find_spec("transformers")):
+    if not has_torch():
         reason = f"{len(missing)} of {count} are stored under other names, which only raflora[worker] can resolve"
         return LayerCheck(count, not_checked=reason)
     return LayerCheck(count, () if _exist_once_loaded(missing, origin, checkpoint) else missing)

@@ -9,13 +9,12 @@ from raflora.cli.results.origin import Origin
 from raflora.cli.results.preprocessing import encoding_lines, processor_options
 from raflora.cli.support.formatting import plain
 from raflora.common.lora.target_range import output_names
-from raflora.common.tasks import SEQ2SEQ, WHISPER_TOKENS, Input, Target, task_spec
+from raflora.common.tasks import CUSTOM, SEQ2SEQ, WHISPER_TOKENS, Input, Target, task_spec
 from raflora.worker.adapter_files.layer_names import MULTIMODAL_CLASS, are_multimodal
 from raflora.worker.adapter_files.peft_format import CHAT_TEMPLATE_FILE
 
 _NAMESPACED_ID = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)  # USER/NAME, the form of nearly every Hub model ID
 FEATURES = "feature-classification"
-CUSTOM_TASK = "custom"
 
 
 @dataclass(frozen=True)
@@ -43,7 +42,7 @@ def unknown_base(name: str) -> Iterator[str]:
 
 def loading_lines(origin: Origin, place: ModelLocation) -> list[str]:
     """Return Python lines that load the export. They need transformers and, unless the model is merged, PEFT."""
-    if origin.task == CUSTOM_TASK:
+    if origin.task == CUSTOM:
         lines = ["from peft import PeftModel", f"model = PeftModel.from_pretrained(base, {plain(place.where)!r})"]
         return ["base = ...  # load the base model as your training script does", *lines]
     if not task_spec(origin.task).auto_class and origin.task != FEATURES:
@@ -98,22 +97,14 @@ def _inputs(origin: Origin) -> str:
     return f"encode({record})" if used else f"{_variable_of(spec.processor)}({record}, return_tensors='pt')"
 
 
-def _stop_token_lines(origin: Origin) -> Iterator[str]:
-    """Yield the line that sets the stop tokens. With its default EOS token, a base model may run past the answer."""
-    if origin.answer_ends:
-        yield f"base.generation_config.eos_token_id = {list(origin.answer_ends.values())}"
-
-
 def _merged_lines(origin: Origin, place: ModelLocation) -> list[str]:
-    spec = task_spec(origin.task)
     auto_class = _auto_class(origin)
-    name = _variable_of(spec.processor)
-    processor = spec.processor
+    processor = task_spec(origin.task).processor
     where = repr(plain(place.where))
     return [
         f"from transformers import {auto_class}, {processor}",
         f"model = {auto_class}.from_pretrained({where}{_dtype_argument(origin)})",
-        f"{name} = {processor}.from_pretrained({where})",
+        f"{_variable_of(processor)} = {processor}.from_pretrained({where})",
     ]
 
 
@@ -146,11 +137,10 @@ def _adapter_lines(origin: Origin, place: ModelLocation) -> list[str]:
     # A trained head has the federation's labels, whereas a frozen head keeps those of the checkpoint.
     trained = outputs and origin.modules_to_save
     labels = f", num_labels={len(origin.labels)}, ignore_mismatched_sizes=True" if trained else ""
-    lines += [
-        f"base = {loader}.from_pretrained({base}{labels}{_dtype_argument(origin)})",
-        *_stop_token_lines(origin),
-        f"model = PeftModel.from_pretrained(base, {plain(place.where)!r})",
-    ]
+    lines.append(f"base = {loader}.from_pretrained({base}{labels}{_dtype_argument(origin)})")
+    if origin.answer_ends:  # with its default EOS token, a base model may run past the answer
+        lines.append(f"base.generation_config.eos_token_id = {list(origin.answer_ends.values())}")
+    lines.append(f"model = PeftModel.from_pretrained(base, {plain(place.where)!r})")
     if spec.processor:
         options = "".join(f", {name}={value!r}" for name, value in processor_options(origin).items())
         lines.append(f"{_variable_of(spec.processor)} = {spec.processor}.from_pretrained({base}{options})")

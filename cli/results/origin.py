@@ -4,6 +4,7 @@ The record is the source of the model card, and lets `raflora export --from FOLD
 contains site names only on request.
 """
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -175,6 +176,7 @@ def origin_of(
     contributors = _contributors(until)
     published = next((s.adapter_digest for s in until if s.round == header.round), "")
     kept = status.summary.retention
+    best = Best(status.best.round, status.best.metric, status.best.value, status.best.source)
     return Origin(
         federation=status.federation,
         base_model=public_name(header.base_model),
@@ -194,7 +196,7 @@ def origin_of(
         groups=_groups(contributors),
         contributors=contributors if with_client_names else (),
         measured=_measured(evaluated[-1]) if evaluated else None,
-        best=_best(status.best) if status.HasField("best") and (header.round or not status.best.round) else None,
+        best=best if status.HasField("best") and (header.round or not best.round) else None,
         reports=tuple(
             _report_record(report, with_client_names=with_client_names)
             for report in status.reports
@@ -281,12 +283,9 @@ def read_origin(folder: Path) -> Origin:
             "or a coordinator's export_dir"
         ) from None
     except ValidationError as error:
-        raise ConfigError(f"{path}: is damaged: {_first_problem(error)}; export the folder again") from None
-
-
-def _first_problem(error: ValidationError) -> str:
-    problem = error.errors(include_url=False, include_input=False)[0]
-    return ": ".join([".".join(str(part) for part in problem["loc"]) or "the file", problem["msg"]])
+        problem = error.errors()[0]
+        key = ".".join(map(str, problem["loc"])) or "the file"
+        raise ConfigError(f"{path}: is damaged: {key}: {problem['msg']}; export the folder again") from None
 
 
 def _privacy_of(
@@ -307,12 +306,9 @@ def _privacy_of(
 
 
 def _contributors(rounds: Sequence[status_pb2.RoundSummary]) -> tuple[Contributor, ...]:
-    last: dict[str, status_pb2.Contribution] = {}
-    counts: dict[str, int] = {}
-    for summary in rounds:
-        for contribution in summary.contributions:
-            last[contribution.client_id] = contribution
-            counts[contribution.client_id] = counts.get(contribution.client_id, 0) + 1
+    contributions = [one for summary in rounds for one in summary.contributions]
+    last = {one.client_id: one for one in contributions}
+    counts = Counter(one.client_id for one in contributions)
     return tuple(
         Contributor(name, last[name].lora_rank, last[name].site_examples or last[name].num_examples, counts[name])
         for name in sorted(last)
@@ -354,7 +350,3 @@ def _protection(told: federation_pb2.Protection) -> ProtectionSummary:
     return ProtectionSummary(
         told.secure_aggregation, told.min_organisations, told.num_sites, told.num_private_sites, *budget
     )
-
-
-def _best(best: status_pb2.BestAdapter) -> Best:
-    return Best(best.round, best.metric, best.value, best.source)

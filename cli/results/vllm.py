@@ -6,7 +6,7 @@ The rules come from vLLM's source: `LoRAConfig.max_lora_rank` and the checks in 
 import json
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from pathlib import Path
 from shlex import quote
 
 import numpy as np
@@ -16,12 +16,11 @@ from raflora.cli.support.errors import Failed
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.reports.preprocessing import fill_template
-from raflora.common.tasks import task_spec
+from raflora.common.tasks import CAUSAL_LM, task_spec
 from raflora.worker.adapter_files.peft_format import CHAT_TEMPLATE_FILE
 from raflora.worker.adapter_files.prompting import DEFAULT_NEW_TOKENS, PromptFormat
 
 ACCEPTED_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)  # values of --max-lora-rank; newer versions also accept 1
-LANGUAGE_MODEL = "causal-lm"
 # Layer name suffixes of Llama, Qwen, Mistral, Gemma, Phi and similar models.
 _USUAL_LAYERS = frozenset(
     {"q_proj", "k_proj", "v_proj", "o_proj", "qkv_proj", "gate_proj", "up_proj", "down_proj", "gate_up_proj"}
@@ -67,18 +66,13 @@ def check_served(origin: Origin) -> None:
     if not task_spec(origin.task).is_language_model:
         raise Failed(
             f"--for vllm: the federation's task is {origin.task!r}, but only language model adapters "
-            f"({LANGUAGE_MODEL!r}) are supported; omit --for and load the folder with PEFT, or use --merged"
+            f"({CAUSAL_LM!r}) are supported; omit --for and load the folder with PEFT, or use --merged"
         )
     if origin.modules_to_save:
         raise Failed(
             f"--for vllm: the federation fully trained {list(origin.modules_to_save)}, but vLLM does not support "
             "modules_to_save; export with --merged --model BASE and serve the merged model"
         )
-
-
-def unusual_layers(origin: Origin) -> list[str]:
-    """Return the name suffixes of the adapted layers that vLLM supports only for some models."""
-    return sorted({name.rpartition(".")[2] for name in origin.modules} - _USUAL_LAYERS)
 
 
 def unknown_request(origin: Origin) -> list[str]:
@@ -93,7 +87,7 @@ def unknown_request(origin: Origin) -> list[str]:
 
 def warnings_for(origin: Origin) -> list[str]:
     """Return warnings about problems that may occur when vLLM loads the folder."""
-    unusual = unusual_layers(origin)
+    unusual = sorted({name.rpartition(".")[2] for name in origin.modules} - _USUAL_LAYERS)
     if not unusual:
         return []
     return [
@@ -102,33 +96,21 @@ def warnings_for(origin: Origin) -> list[str]:
     ]
 
 
-@dataclass(frozen=True)
-class Server:
-    """The information that vLLM needs in addition to the adapter."""
-
-    base_model: str  # a folder or Hub ID
-    rank: int  # of the adapter's tensors
-    answer_ends: tuple[int, ...] = ()  # stop token IDs; for a merged model, vLLM reads them from the folder
-    asked: PromptFormat | None = None  # the training prompt format; None if unknown
-    has_chat_template: bool = False  # the folder has its own
-    variables: Mapping[str, object] | None = None  # of the chat template
-
-
-def serve_lines(name: str, folder: str, server: Server) -> list[str]:
-    """Return the command that serves the base model with the adapter, and an example request."""
-    model = served_name(name)
-    template = f" --chat-template {quote(f'{folder}/{CHAT_TEMPLATE_FILE}')}" if server.has_chat_template else ""
+def serve_lines(folder: Path, origin: Origin, base_model: str, rank: int) -> list[str]:
+    """Return the command that serves the base model with an adapter of this written rank, and an example request."""
+    model = served_name(folder.name)
+    template = f" --chat-template {quote(f'{folder}/{CHAT_TEMPLATE_FILE}')}" if origin.chat_template else ""
     return [
-        f"vllm serve {quote(server.base_model)} --enable-lora --max-lora-rank {server.rank} "
+        f"vllm serve {quote(base_model)} --enable-lora --max-lora-rank {rank} "
         f"--lora-modules {quote(f'{model}={folder}')}{template}",
-        example_request(model, server.asked, server.answer_ends, variables=server.variables),
+        example_request(model, origin.asked, list(origin.answer_ends.values()), variables=origin.template_variables),
     ]
 
 
 def serve_merged_lines(folder: str, origin: Origin, dtype: str = "float32") -> list[str]:
     """Return the command that serves a merged model and, for a language model, an example request.
 
-    It names the dtype, since vLLM would load float32 weights in 16 bits.
+    It names the dtype, since vLLM would load float32 weights in 16 bits. The stop tokens are in the folder.
     """
     request = example_request(folder, origin.asked, variables=origin.template_variables)
     return [f"vllm serve {quote(folder)} --dtype {dtype}", *[request] * task_spec(origin.task).is_language_model]

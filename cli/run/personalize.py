@@ -8,10 +8,9 @@ from typing import Annotated
 from cyclopts import Parameter
 from rich.progress import BarColumn, Progress, TextColumn
 
-from raflora.cli.admin.authority import hint
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import human_seconds, plain
-from raflora.cli.support.output import Format, LiveScreen, stderr_console
+from raflora.cli.support.output import Format, LiveScreen, hint, stderr_console
 from raflora.cli.support.roles import existing_folder, site_settings_of
 from raflora.cli.support.site_model import warn_of_changes
 from raflora.cli.support.site_settings import SiteSettings, record_settings, settings_for

@@ -14,7 +14,6 @@ from typing import Annotated, Any, Literal, TypeAlias, Union, get_args, get_orig
 
 from cyclopts import App, Parameter
 from pydantic.fields import FieldInfo
-from pydantic_core import PydanticUndefined
 
 from raflora.cli import everyday
 from raflora.common.settings import ENVIRONMENT_PREFIX, Section
@@ -100,10 +99,7 @@ def _cross_reference(elsewhere: Mapping[str, str], rows: list[str]) -> str:
 
 def _section_in(annotation: Any) -> type[Section] | None:
     """Return the section type of a field, which may be optional, or None if the field is not a section."""
-    for option in _options(annotation):
-        if isinstance(option, type) and issubclass(option, Section):
-            return option
-    return None
+    return next((each for each in _options(annotation) if isinstance(each, type) and issubclass(each, Section)), None)
 
 
 def _listed_section_in(annotation: Any) -> type[Section] | None:
@@ -137,16 +133,12 @@ def _type_in_words(annotation: Any) -> str:
     inside = get_args(only)
     if origin is Annotated:
         return _type_in_words(inside[0])
-    if isinstance(only, FieldInfo):
-        return _type_in_words(only.annotation)
     if origin is Literal:
         return ", ".join(f"`{json.dumps(choice)}`" for choice in inside)
     if origin in (tuple, list, frozenset):
         return f"list of {_plural(_type_in_words(inside[0]))}"
     if origin is not None and len(inside) == 2:
         return "table" if inside[1] is Any else f"table of {_plural(_type_in_words(inside[1]))}"
-    if hasattr(only, "__metadata__"):
-        return _type_in_words(only.__origin__)
     if isinstance(only, type) and issubclass(only, Enum):
         return ", ".join(f"`{json.dumps(member.value)}`" for member in only)
     if isinstance(only, type) and issubclass(only, Section):
@@ -165,9 +157,7 @@ def _default(field: FieldInfo) -> str:
     if field.is_required():
         return "**required**"
     value = field.get_default(call_default_factory=True)
-    if value is None or value is PydanticUndefined:
-        return "unset"
-    return f"`{json.dumps(value, default=str)}`"
+    return "unset" if value is None else f"`{json.dumps(value, default=str)}`"
 
 
 def _sentence(text: str | None) -> str:

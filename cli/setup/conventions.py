@@ -1,14 +1,13 @@
 """What a model or an adapter folder needs: weights that sites can train, languages, a chat template, and tokens."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from importlib.util import find_spec
 from os.path import expanduser
 from pathlib import Path
 from typing import Any
 
 from raflora.cli.setup.model_files import has_only_pickled_weights, read_settings
 from raflora.cli.support.formatting import named
-from raflora.cli.support.output import load_libraries
+from raflora.cli.support.output import has_torch, load_libraries
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.reports.preprocessing import MAX_CHAT_TEMPLATE_CHARACTERS
 from raflora.common.text.languages import LANGUAGE_CODE
@@ -43,7 +42,7 @@ def translation_languages(model: str, family: str, given: Sequence[str]) -> tupl
             f"--model {model}: this model knows several languages, so it needs a source and a target language code, "
             f"such as {example}; pass --source-language CODE --target-language CODE"
         )
-    if languages and find_spec("torch") and find_spec("transformers"):
+    if languages and has_torch():
         _check_languages(model, languages)
     return languages
 

@@ -4,7 +4,6 @@ import re
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from importlib.util import find_spec
 from pathlib import Path
 
 import tomlkit
@@ -40,10 +39,10 @@ from raflora.cli.setup.model_layers import (
     layers_by_family,
     layers_by_width,
 )
-from raflora.cli.support.formatting import named, percent, plain
-from raflora.cli.support.output import load_libraries, stderr_console
+from raflora.cli.support.formatting import named, percent, plain, split_commas
+from raflora.cli.support.output import has_torch, load_libraries, stderr_console
 from raflora.common.errors import ConfigError, RafloraError
-from raflora.common.tasks import IMAGE_TEXT, SEQ2SEQ, TASKS, Input, Target, task_spec
+from raflora.common.tasks import CAUSAL_LM, IMAGE_TEXT, SEQ2SEQ, TASKS, Input, Target, task_spec
 from raflora.coordinator.tasks import labels_error
 from raflora.worker.adapter_files.layer_names import are_multimodal
 from raflora.worker.config import CUSTOM, ModelConfig
@@ -61,8 +60,7 @@ labels = ["no", "yes"]
 target_modules = ["q_lin", "v_lin"]                 # as in PEFT; `raflora spec` lists the matching layers
 modules_to_save = ["pre_classifier", "classifier"]  # the new head
 """
-_CAUSAL_LM = "causal-lm"
-_ASKED_FIRST = (TEXTS, _CAUSAL_LM, IMAGES, ENTITIES)  # their numbers in the prompt must not change
+_ASKED_FIRST = (TEXTS, CAUSAL_LM, IMAGES, ENTITIES)  # their numbers in the prompt must not change
 _TASKS = dict(enumerate(dict.fromkeys((*_ASKED_FIRST, *(name for name in TASKS if TASKS[name].auto_class))), start=1))
 # A placeholder that matches no layer. The coordinator reports this line and refuses to start, before any site fails.
 UNKNOWN_HEAD = 'modules_to_save = ["?"]'
@@ -141,7 +139,7 @@ def _settings_of(subject: ModelOptions) -> ModelSections:
         *([_PREFER_CHAT] if task_spec(task).is_language_model else []),
         "",
         "[adapter]",
-        *_target_lines(layers, task, _split(subject.target_modules)),
+        *_target_lines(layers, task, split_commas(subject.target_modules)),
         *([head] if head else []),
     ]
     note = _experts_note(layers, about)
@@ -163,7 +161,7 @@ def _labels_for(task: str, subject: ModelOptions) -> tuple[str, ...]:
     """Return model.labels, which also holds a regression's target and a task's languages. Raises ConfigError."""
     spec = task_spec(task)
     flag = "labels"
-    labels = _split(subject.labels)
+    labels = split_commas(subject.labels)
     if spec.target is Target.NUMBER:
         flag = "target"
         labels = (subject.target,) if subject.target else labels
@@ -191,7 +189,7 @@ def _labels_for(task: str, subject: ModelOptions) -> tuple[str, ...]:
 def _layers_of(model: str, order: ModelOrder, about: ModelMetadata) -> AdaptedLayers:
     """Choose the layers to adapt. Raises ConfigError if transformers cannot build the model for the task."""
     spec = task_spec(order.task)
-    reads_only_text = spec.is_language_model or (spec.input is Input.TEXT and order.task != CUSTOM and _has_torch())
+    reads_only_text = spec.is_language_model or (spec.input is Input.TEXT and order.task != CUSTOM and has_torch())
     if order.task == IMAGE_TEXT or not (about.is_multimodal and reads_only_text):
         return _wide_layers(model, order, about)
     try:
@@ -205,7 +203,7 @@ def _wide_layers(model: str, order: ModelOrder, about: ModelMetadata) -> Adapted
     """Choose among the order's targets. A decoder with fully trained modules is built, since they may be tied."""
     is_decoder = task_spec(order.task).is_language_model and not (_is_vision(about) or order.modules_to_save)
     is_usual = about.family in PLAIN_FAMILIES and (bool(head_of_family(order.task, about.family)) or is_decoder)
-    if order.task == CUSTOM or not about.family or is_usual or not _has_torch():
+    if order.task == CUSTOM or not about.family or is_usual or not has_torch():
         return layers_by_family(about)
     load_libraries("list the model's layers")
     from raflora.worker.trainer.model.shapes import shapes_of  # noqa: PLC0415 - torch is slow to import
@@ -244,16 +242,8 @@ def _target_lines(layers: AdaptedLayers, task: str, given: tuple[str, ...]) -> l
     return [line] if layers.is_checked else [line, _UNCHECKED]
 
 
-def _has_torch() -> bool:
-    return find_spec("torch") is not None and find_spec("transformers") is not None
-
-
 def _is_vision(about: ModelMetadata) -> bool:
     return bool(head_of_family(IMAGES, about.family)) and not head_of_family(TEXTS, about.family)
-
-
-def _split(given: Sequence[str]) -> tuple[str, ...]:
-    return tuple(name.strip() for each in given for name in each.split(",") if name.strip())
 
 
 def _task_for(about: ModelMetadata, subject: ModelOptions) -> str:
@@ -274,7 +264,7 @@ def _task_for(about: ModelMetadata, subject: ModelOptions) -> str:
         return IMAGE_TEXT
     if about.family == "whisper":
         return "speech-to-text"
-    return "seq2seq" if about.is_encoder_decoder else _CAUSAL_LM
+    return "seq2seq" if about.is_encoder_decoder else CAUSAL_LM
 
 
 def _name_of(model: str) -> str:
@@ -303,12 +293,12 @@ def _head_line(subject: ModelOptions, task: str, labels: Sequence[str], about: M
     """Return the `modules_to_save` line with its comment, or an empty string if the task needs no new head."""
     line = "modules_to_save = {}  # the new head"
     if subject.head:
-        return line.format(_toml_value(_split(subject.head)))
+        return line.format(_toml_value(split_commas(subject.head)))
     if not task_spec(task).has_head:
         return ""
     head = head_of_family(task, about.family)
     if not head:
-        if _has_torch():
+        if has_torch():
             head = _head_by_torch(subject.model, task, labels)
             return line.format(_toml_value(head)) if head else ""
         why = unknown or f"raflora does not know the {task} head of the model family {about.family!r}"

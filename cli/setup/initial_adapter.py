@@ -5,7 +5,6 @@ import re
 import tomllib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +13,7 @@ from raflora.cli.setup.conventions import check_output_layer, check_vocabulary, 
 from raflora.cli.setup.init_model import ModelSections, model_sections
 from raflora.cli.setup.init_options import ModelOptions
 from raflora.cli.setup.model_files import MetadataUnavailable, read_metadata
-from raflora.cli.support.output import load_libraries
+from raflora.cli.support.output import has_torch, load_libraries
 from raflora.common.errors import AdapterMismatch, ConfigError, NotFinite, RafloraError
 from raflora.common.lora.adapter import AdapterSpec, MixedRankAdapter, ModuleShape, TensorShape
 from raflora.common.system.digests import digest_of_file
@@ -146,9 +145,7 @@ def _labels_of_checkpoint(model: str) -> tuple[str, ...] | None:
 
 def _spec_of(config: CoordinatorConfig, model: str) -> AdapterSpec | None:
     """Return the layers that workers will report, or None if this machine cannot build the model."""
-    if config.model.task == CUSTOM or not (find_spec("torch") and find_spec("transformers")):
-        return None
-    if _labels_of_checkpoint(model) is None:
+    if config.model.task == CUSTOM or not has_torch() or _labels_of_checkpoint(model) is None:
         return None
     load_libraries("compare the adapter with the model")
     from raflora.worker.trainer.model.shapes import shapes_of  # noqa: PLC0415 - torch is slow to import

@@ -2,15 +2,14 @@
 
 import json
 from collections.abc import Mapping
-from importlib.util import find_spec
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
 
 from cyclopts import Parameter
 
-from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import split_labels
-from raflora.cli.support.output import check_replaceable
+from raflora.cli.support.output import check_replaceable, require_torch
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.worker.config import ModelConfig
@@ -45,8 +44,7 @@ def spec(
     a worker for this information.
     """
     check_replaceable(out, '{\n  "base_model_digest": ')
-    if find_spec("torch") is None or find_spec("peft") is None:
-        raise Failed('`raflora spec` needs torch and peft; install them with: pip install "raflora[worker]"')
+    require_torch("`raflora spec`")
     silence_libraries()  # must run before the imports below load the libraries
     from raflora.worker.trainer.model.adapter import describe_model  # noqa: PLC0415 - torch is optional and slow to import
     from raflora.worker.trainer.model.shapes import shapes_of  # noqa: PLC0415 - also imports torch
@@ -72,15 +70,5 @@ def spec_json(described: AdapterSpec, base_model_digest: str, base: Mapping[str,
     `base` describes the rest of the model for `raflora plan` (see `worker/trainer/model/shapes.py`). The coordinator
     does not use it.
     """
-    return json.dumps(
-        {
-            "base_model_digest": base_model_digest,
-            "base": dict(base or {}),
-            "modules": [
-                {"name": m.name, "out_features": m.out_features, "in_features": m.in_features}
-                for m in described.modules
-            ],
-            "tensors": [{"name": t.name, "shape": list(t.shape)} for t in described.tensors],
-        },
-        indent=2,
-    )
+    shapes = {"modules": list(map(asdict, described.modules)), "tensors": list(map(asdict, described.tensors))}
+    return json.dumps({"base_model_digest": base_model_digest, "base": dict(base or {}), **shapes}, indent=2)

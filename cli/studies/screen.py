@@ -15,7 +15,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.support.formatting import NOTHING, counted, human_seconds, percent, plain
+from raflora.cli.support.formatting import counted, human_seconds, percent, plain
 from raflora.cli.support.output import LiveScreen
 from raflora.simulation.engine.run import RunProgress
 from raflora.simulation.executors.pool import NodeView
@@ -98,7 +98,8 @@ class SimulationScreen(LiveScreen):
     def finished(self, plan: RunPlan, row: RunRow, accuracy: float) -> None:
         """Print a run's result and remove the run from the live display."""
         self._end(plan)
-        reached = f"{_measure(plan)} {percent(accuracy)}" if math.isfinite(accuracy) else "accuracy not measured"
+        measure = "validation accuracy" if plan.key.stage == TUNING else "accuracy"
+        reached = f"{measure} {percent(accuracy)}" if math.isfinite(accuracy) else "accuracy not measured"
         of = f"[{self._done}/{self._total}]"
         line = Text.assemble((of, "dim"), f" {plain(name_of(plan))}: ", (reached, "bold green"))
         line.append(f", {row.rounds} rounds in {human_seconds(row.seconds)}")
@@ -108,9 +109,8 @@ class SimulationScreen(LiveScreen):
 
     def failed(self, plan: RunPlan, sentence: str) -> None:
         """Print a run's error and remove the run from the live display."""
-        self._inherited += 1 - _fraction_done(
-            self._running.get(plan.key, (plan, None))[1]
-        )  # the remaining rounds were skipped
+        _, progress = self._running.get(plan.key, (plan, None))
+        self._inherited += 1 - _fraction_done(progress)  # the remaining rounds were skipped
         self._end(plan)
         self.say(Text(f"{plain(name_of(plan))}: failed: {plain(sentence)}", style="red"))
 
@@ -160,10 +160,6 @@ class SimulationScreen(LiveScreen):
         return f"about {human_seconds(round(left))} left"
 
 
-def _measure(plan: RunPlan) -> str:
-    return "validation accuracy" if plan.key.stage == TUNING else "accuracy"
-
-
 def _fraction_done(progress: RunProgress | None) -> float:
     """Return the completed fraction of a run, in [0, 1]."""
     if progress is None or not progress.num_rounds:
@@ -184,10 +180,4 @@ def _running_line(plan: RunPlan, progress: RunProgress | None) -> tuple[Text, ..
         return (Text(f"  {name}"), Text(_stage(progress), style="dim"))
     cells = int(_STEP_BAR_WIDTH * _fraction_done(progress))
     bar = Text("█" * cells, style="green").append("░" * (_STEP_BAR_WIDTH - cells), style="dim")
-    reached = percent(progress.accuracy) if math.isfinite(progress.accuracy) else NOTHING
-    return (
-        Text(f"  {name}"),
-        bar,
-        Text(_stage(progress)),
-        Text(f"accuracy {reached}", style="green"),
-    )
+    return Text(f"  {name}"), bar, Text(_stage(progress)), Text(f"accuracy {percent(progress.accuracy)}", style="green")

@@ -1,7 +1,6 @@
 """`raflora simulate`: many clients on one machine, using the service's own state machine and aggregation."""
 
 import json
-import sys
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
@@ -102,7 +101,15 @@ def simulate(
     outcome = run_with_progress(chosen, folder, options, console)
     if parquet:
         write_parquet(outcome.results, folder)
-    _print_outcome(chosen, folder, outcome, console, format)
+    from raflora.cli.studies.tables import outcome_json, outcome_screen  # noqa: PLC0415
+
+    if format == "json":
+        print(json.dumps({"folder": str(folder), **outcome_json(chosen.config, outcome)}, allow_nan=False))
+    else:
+        console.print(outcome_screen(chosen.config, outcome))
+        if outcome.failures:
+            console.print(failures_text(outcome))
+        console.print(f"\nResults: {folder}\nReport:  raflora compare {folder}", soft_wrap=True)
     return ExitCode.FAILED if outcome.failures else ExitCode.OK
 
 
@@ -175,11 +182,8 @@ def _selection_warning(folder: Path, experiment: ExperimentConfig) -> str:
     from raflora.simulation.runner import read_experiment  # noqa: PLC0415
 
     before = read_experiment(folder)
-    if before is None:
-        return ""
-    left_out = {arm.name for arm in before.arms} - {arm.name for arm in experiment.arms}
-    seeds = set(before.seeds) - set(experiment.seeds)
-    if not (left_out or seeds):
+    arms = {arm.name for arm in experiment.arms}
+    if before is None or ({arm.name for arm in before.arms} <= arms and {*before.seeds} <= {*experiment.seeds}):
         return ""
     return (
         f"The tables in {folder} will contain only this selection. Other finished runs stay in its runs/ folder; "
@@ -197,21 +201,6 @@ def _preset_warning(chosen: ResolvedExperiment) -> str:
         f"Arms with a preset ({', '.join(arms)}) ignore the override of {', '.join(keys)}. To change such an arm, "
         "add the setting to its `set` table in the experiment file (see `raflora docs simulation`)."
     )
-
-
-def _print_outcome(
-    chosen: ResolvedExperiment, folder: Path, outcome: "ExperimentOutcome", console: Console, format: str
-) -> None:
-    from raflora.cli.studies.tables import outcome_json, outcome_screen  # noqa: PLC0415
-
-    if format == "json":
-        print(json.dumps({"folder": str(folder), **outcome_json(chosen.config, outcome)}, allow_nan=False))
-        return
-    console.print(outcome_screen(chosen.config, outcome))
-    if outcome.failures:
-        console.print(failures_text(outcome))
-    console.print(f"\nResults: {folder}\nReport:  raflora compare {folder}", soft_wrap=True)
-    sys.stdout.flush()
 
 
 def failures_text(outcome: "ExperimentOutcome") -> Text:

@@ -1,5 +1,7 @@
 """The connection flags shared by all commands that call the coordinator."""
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -7,6 +9,7 @@ from cyclopts import Parameter
 from cyclopts.types import PositiveFloat
 
 from raflora.common.transport import connection
+from raflora.v1 import admin_pb2_grpc
 
 
 @Parameter(name="*")
@@ -22,3 +25,10 @@ class Connection(connection.Connection):
         """The timeout of a call for which the coordinator reads or builds whole adapters."""
         is_default = self.timeout_seconds is Connection.timeout_seconds  # `--timeout 10` gives an equal, other object
         return 600.0 if is_default else self.timeout_seconds
+
+
+@asynccontextmanager
+async def admin_stub(options: Connection) -> AsyncIterator["admin_pb2_grpc.AdminServiceAsyncStub"]:
+    """Connect to the coordinator's AdminService."""
+    async with connection.reach(options) as channel:
+        yield admin_pb2_grpc.AdminServiceStub(channel)

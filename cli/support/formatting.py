@@ -14,7 +14,6 @@ NOTHING = "-"  # placeholder for a missing value, such as an accuracy that was n
 _CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 _MINUTE = 60.0
 _HOUR = 3600.0
-_DAY = DAY_SECONDS
 
 
 def plain(text: str) -> str:
@@ -35,9 +34,9 @@ def human_seconds(seconds: float) -> str:
         return f"{seconds:.1f} s"
     if seconds < _HOUR:
         return f"{int(seconds // _MINUTE)} min {int(seconds % _MINUTE)} s"
-    if seconds < _DAY:
+    if seconds < DAY_SECONDS:
         return f"{int(seconds // _HOUR)} h {int(seconds % _HOUR // _MINUTE)} min"
-    return f"{int(seconds // _DAY)} d {int(seconds % _DAY // _HOUR)} h"
+    return f"{int(seconds // DAY_SECONDS)} d {int(seconds % DAY_SECONDS // _HOUR)} h"
 
 
 def percent(share: float) -> str:
@@ -71,6 +70,11 @@ def named(names: Sequence[str], most: int = 3) -> str:
     return ", ".join(map(plain, names[:most])) + more
 
 
+def split_commas(given: Sequence[str]) -> tuple[str, ...]:
+    """Return the names in the values of a repeatable flag: ("a, b", "c") -> ("a", "b", "c")."""
+    return tuple(name.strip() for each in given for name in each.split(",") if name.strip())
+
+
 def split_labels(given: tuple[str, ...]) -> tuple[str, ...]:
     """Split a single value of --labels at its commas, as `raflora init` does. No head has only one class."""
-    return tuple(filter(None, map(str.strip, given[0].split(",")))) if len(given) == 1 else given
+    return split_commas(given) if len(given) == 1 else given

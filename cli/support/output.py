@@ -3,20 +3,24 @@
 import json
 import math
 import sys
+from collections.abc import Iterable, Iterator
 from importlib.metadata import PackageNotFoundError, version
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, TypeVar
 
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 from rich.console import Console, RenderableType
 from rich.live import Live
-from rich.progress import Progress
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
+from raflora.cli.support.errors import Failed
 from raflora.common.errors import ConfigError
 
 Format = Literal["table", "json"]
+Item = TypeVar("Item")
 
 _WIDTH_WITHOUT_TERMINAL = 120  # pipes and logs have no width; this one keeps tables readable
 _SCORES = ("accuracy", "eval_loss", "train_loss")
@@ -35,6 +39,22 @@ def stdout_console() -> Console:
 def stderr_console() -> Console:
     """Return the console for standard error, used for progress and notes alongside a result."""
     return Console(stderr=True, markup=False, highlight=False, emoji=False)
+
+
+def hint(sentence: str) -> None:
+    """Print a note to standard error, so that standard output stays machine-readable."""
+    print(sentence, file=sys.stderr, flush=True)
+
+
+def with_bar(items: Iterable[Item], doing: str, total: int | None, *, speed_seconds: float = 30) -> Iterator[Item]:
+    """Yield the items, with a bar if standard error is a terminal. The speed is that of the last `speed_seconds`."""
+    console = stderr_console()
+    if not console.is_terminal:
+        yield from items
+        return
+    columns = TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
+    with Progress(*columns, console=console, transient=True, speed_estimate_period=speed_seconds) as progress:
+        yield from progress.track(items, total=total, description=doing)
 
 
 class LiveScreen:
@@ -115,10 +135,21 @@ def check_replaceable(path: Path | None, mark: str) -> None:
         raise ConfigError(f"{path}: exists, and this command did not write it; delete it or choose another name")
 
 
+def has_torch() -> bool:
+    """Return whether torch and transformers are installed, without importing them."""
+    return find_spec("torch") is not None and find_spec("transformers") is not None
+
+
+def require_torch(what: str) -> None:
+    """Raise Failed unless torch and PEFT are installed. `what` is the command or flag that needs them."""
+    if find_spec("torch") is None or find_spec("peft") is None:
+        raise Failed(f'{what} needs torch and peft; install them with: pip install "raflora[worker]"')
+
+
 def load_libraries(purpose: str) -> None:
     """Say why the command is about to pause, and silence the libraries. Call this before importing them."""
     if "torch" not in sys.modules:
-        print(f"Loading torch and transformers to {purpose} ...", file=sys.stderr, flush=True)
+        hint(f"Loading torch and transformers to {purpose} ...")
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415 - torch is slow and optional
 
     silence_libraries()

@@ -1,12 +1,12 @@
 """The one adapter that a site's state folder, or a coordinator's `export_dir`, stands for."""
 
 import shlex
-import sys
 from contextlib import suppress
 from pathlib import Path
 
 from raflora.cli.results.origin import BEST_FOLDER, read_origin
 from raflora.cli.support.formatting import plain
+from raflora.cli.support.output import hint
 from raflora.cli.support.site_settings import settings_for
 from raflora.common.errors import ConfigError
 from raflora.worker.adapter_files.model_record import RECORD_FILE
@@ -32,9 +32,9 @@ def adapter_in(folder: Path) -> Path:
             f"{folder}: this site has no model yet; wait until the federation has finished, or run "
             f"`raflora personalize` with this folder after the first round{earlier}"
         )
-    print(plain(f"using {model.folder}: {model.record.method}"), file=sys.stderr)
+    hint(plain(f"using {model.folder}: {model.record.method}"))
     if model.is_own and model.sources is None:
-        print("warning: this model is provisional; `raflora personalize` completes it", file=sys.stderr)
+        hint("warning: this model is provisional; `raflora personalize` completes it")
     warn_of_changes(folder, current_settings(folder))
     return model.folder
 
@@ -50,7 +50,7 @@ def best_in(folder: Path) -> Path:
     if not (is_current and 0 < best.round < latest.round):
         return folder
     words = f"using {folder / BEST_FOLDER}: round {best.round} is the best; `raflora export --round 0` takes the latest"
-    print(plain(words), file=sys.stderr)
+    hint(plain(words))
     return folder / BEST_FOLDER
 
 
@@ -61,7 +61,7 @@ def warn_of_changes(state_dir: Path, current: WorkerConfig | None) -> list[str]:
     if changes:
         command = f"raflora personalize {shlex.quote(str(state_dir))} --again"
         words = f"warning: changed since this model was made: {', '.join(changes)}; `{command}` makes a new one"
-        print(plain(words), file=sys.stderr)
+        hint(plain(words))
     return changes
 
 

@@ -1,10 +1,9 @@
 """`raflora status`: show the state of the federation, once or continuously."""
 
 import asyncio
-import sys
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Annotated, Protocol
+from typing import Annotated
 
 import grpc.aio
 from cyclopts import Parameter
@@ -14,7 +13,7 @@ from rich.text import Text
 
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.formatting import human_seconds
-from raflora.cli.support.output import Format, print_json, print_screen, stdout_console
+from raflora.cli.support.output import Format, hint, print_json, print_screen, stdout_console
 from raflora.cli.watching.evaluation_screen import best_line, evaluation_lines
 from raflora.cli.watching.screens import round_line, state_line, status_screen, summary_table, warning_line
 from raflora.cli.watching.summary import with_identity
@@ -51,7 +50,7 @@ async def status(
         print_screen(status_screen(with_identity(found, connection.identity), shows_more=more))
 
 
-class View(Protocol):
+class View:
     """An output for the status updates of --watch."""
 
     def show(self, status: status_pb2.FederationStatus) -> None:
@@ -61,7 +60,7 @@ class View(Protocol):
         """Report a lost connection. The last status remains displayed."""
 
     def close(self) -> None:
-        """Finish the output."""
+        """Finish the output. A view that only prints has nothing to do."""
 
 
 async def watch_status(connection: Connection, view: View) -> None:
@@ -93,7 +92,7 @@ async def watch_status(connection: Connection, view: View) -> None:
         view.close()
 
 
-class LiveView:
+class LiveView(View):
     """A terminal view that is redrawn after each change."""
 
     def __init__(self, console: Console) -> None:
@@ -115,7 +114,7 @@ class LiveView:
         self._live.stop()
 
 
-class LineView:
+class LineView(View):
     """A view for logs and pipes that prints one line per significant change. Elapsed time is not a change."""
 
     def __init__(self, console: Console) -> None:
@@ -156,15 +155,12 @@ class LineView:
         """Print the connection error, once per attempt."""
         self._print(sentence)
 
-    def close(self) -> None:
-        """Do nothing, because this view holds no resources."""
-
     def _print(self, line: Text | str) -> None:
         self._console.print(line, soft_wrap=True)
         self._console.file.flush()
 
 
-class JsonView:
+class JsonView(View):
     """A view that prints each status as one line of JSON. All other output goes to standard error."""
 
     def show(self, status: status_pb2.FederationStatus) -> None:
@@ -173,10 +169,7 @@ class JsonView:
 
     def lost(self, sentence: str) -> None:
         """Print the connection error to standard error."""
-        print(sentence, file=sys.stderr, flush=True)
-
-    def close(self) -> None:
-        """Do nothing, because this view holds no resources."""
+        hint(sentence)
 
 
 def _view_for(format: Format, console: Console) -> View:

@@ -10,7 +10,6 @@ import sys
 import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import grpc
@@ -44,11 +43,6 @@ class CoordinatorEndpoint:
 
     address: str
     tls: Tls | None  # None to connect without TLS
-
-    @classmethod
-    def of(cls, address: str, files: list[str | None] | None) -> "CoordinatorEndpoint":
-        """Create an endpoint from plain values. `files` lists the paths of a Tls in field order."""
-        return cls(address, Tls(*(Path(file) if file else None for file in files)) if files is not None else None)
 
 
 @dataclass

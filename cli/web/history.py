@@ -47,12 +47,12 @@ class Total:
             self.updates += 1
             self.bytes += size_bytes
 
-    def count_evaluation(self, number: int, metrics: Mapping[str, float] | None = None) -> None:
+    def count_evaluation(self, number: int, metrics: Mapping[str, float]) -> None:
         """Count an evaluation from round `number`, unless that round has already been counted."""
         if number > self.last_evaluation:
             self.last_evaluation = number
             self.evaluations += 1
-            self.measure, self.score, self.loss = scores_in(metrics or {})
+            self.measure, self.score, self.loss = scores_in(metrics)
 
 
 class History:

@@ -63,10 +63,10 @@ class Dashboard:
         self._views: Mapping[str, Callable[[Query], str]] = {
             **{f"/{file.name}": partial(_static_file, file.name) for file in _FILES.iterdir()},
             "/": partial(_static_file, "index.html"),
-            "/api/now": lambda _: self._now(),
+            "/api/now": self._now,
             "/api/rounds": self._rounds,
             "/api/round": self._round,
-            "/api/sites": lambda _: self._sites(),
+            "/api/sites": self._sites,
             "/api/site": self._site,
             "/api/data": lambda _: _as_json(
                 asdict(data_text_of(board.data)) if board.data and board.data.sites else {}
@@ -140,7 +140,7 @@ class Dashboard:
             _parts_of(archive), headers=headers | {"Content-Length": str(archive.seek(0, SEEK_END))}
         )
 
-    def _now(self) -> str:
+    def _now(self, _: Query) -> str:
         board = self._board
         overview = None if board.status is None else build_overview(board.status)
         return _as_json(
@@ -160,7 +160,7 @@ class Dashboard:
     def _round(self, query: Query) -> str:
         return _as_list(self._board.history.parts_of_round(_number_in(query, "number")))
 
-    def _sites(self) -> str:
+    def _sites(self, _: Query) -> str:
         history = self._board.history
         return _as_list(_site(client, history.total_of(client.client_id)) for client in self._board.clients)
 
@@ -193,8 +193,7 @@ def _text(status: HTTPStatus, message: str) -> Response:
 def _parts_of(archive: IO[bytes]) -> Iterator[bytes]:
     with archive:
         archive.seek(0)
-        while part := archive.read(_SENT_BYTES):
-            yield part
+        yield from iter(partial(archive.read, _SENT_BYTES), b"")
 
 
 def _as_json(content: Mapping[str, Any]) -> str:

@@ -24,6 +24,7 @@ from raflora.cli.web.adapters import ExportCache
 from raflora.cli.web.follower import CoordinatorEndpoint, DashboardState, Follower
 from raflora.cli.web.responses import Dashboard
 from raflora.common.system.file_stamp import file_stamp_of
+from raflora.common.transport.channel import Tls
 
 MAX_BROWSERS = 200  # concurrent connections; further ones get the status 503
 MAX_REQUEST_BYTES = 64 << 10
@@ -54,7 +55,7 @@ class Settings:
     certificate: str  # a PEM file, as is `key`; empty for plain HTTP
     key: str
     coordinator: str
-    files: list[str | None] | None  # the Tls files for the connection to the coordinator; None for no TLS
+    files: list[str | None] | None  # the fields of the Tls for the connection to the coordinator; None for no TLS
 
 
 class _Connection(H11Protocol):
@@ -78,7 +79,8 @@ async def serve(settings: Settings) -> None:
     url = settings.url.rstrip("/") or f"{scheme}://{host}:{listener.getsockname()[1]}"
     token = secrets.token_urlsafe(24) if settings.needs_login else ""
     board = DashboardState()
-    source = CoordinatorEndpoint.of(settings.coordinator, settings.files)
+    tls = None if settings.files is None else Tls(*(Path(file) if file else None for file in settings.files))
+    source = CoordinatorEndpoint(settings.coordinator, tls)
     with closing(ExportCache(source)) as adapters:
         config = uvicorn.Config(
             Dashboard(board, adapters, url=url, token=token).application,

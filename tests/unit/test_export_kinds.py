@@ -15,7 +15,6 @@ from raflora.cli.results.origin import Origin, read_origin
 from raflora.cli.results.prompt_format import read_prompt_format
 from raflora.cli.results.vllm import (
     ACCEPTED_RANKS,
-    Server,
     accepted_rank,
     check_served,
     pad_adapter,
@@ -118,10 +117,11 @@ def test_layers_that_vllm_may_not_support_are_named() -> None:
 
 
 def test_the_commands_survive_a_shell() -> None:
-    serve, request = serve_lines("it's mine", "/tmp/a b", Server("org/base model", 16, (2, 7)))
+    origin = replace(LLAMA, answer_ends={"</s>": 2, "<end>": 7})
+    serve, request = serve_lines(Path("/tmp/a b/it's mine"), origin, "org/base model", 16)
     assert shlex.split(serve) == [
         *("vllm", "serve", "org/base model", "--enable-lora", "--max-lora-rank", "16"),
-        *("--lora-modules", "it-s-mine=/tmp/a b"),
+        *("--lora-modules", "it-s-mine=/tmp/a b/it's mine"),
     ]
     asked = json.loads(shlex.split(request)[-1])
     assert (asked["model"], asked["stop_token_ids"]) == ("it-s-mine", [2, 7])
@@ -142,7 +142,7 @@ def test_the_commands_survive_a_shell() -> None:
 def test_a_request_uses_the_prompt_format_of_the_training(
     asked: PromptFormat | None, path: str, question: dict[str, object]
 ) -> None:
-    _, beside = serve_lines("sums", "/tmp/sums", Server("org/base", 16, asked=asked))
+    _, beside = serve_lines(Path("/tmp/sums"), replace(LLAMA, asked=asked), "org/base", 16)
     _, merged = serve_merged_lines("/tmp/sums", replace(LLAMA, asked=asked))
     for line, model in ((beside, "sums"), (merged, "/tmp/sums")):
         _, address, *_, said = shlex.split(line)

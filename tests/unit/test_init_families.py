@@ -110,7 +110,7 @@ def test_a_worker_refuses_a_language_model_that_sees_later_tokens(is_decoder: bo
 @pytest.mark.parametrize("has_torch", [True, False])
 def test_narrow_gates_are_left_out(has_torch: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if not has_torch:
-        monkeypatch.setattr("raflora.cli.setup.init_model.find_spec", lambda _: None)
+        monkeypatch.setattr("raflora.cli.setup.init_model.has_torch", lambda: False)
     tiny("qwen2_moe").save_pretrained(tmp_path)  # its shared expert has a gate with one output
     targets, narrowest = check_written(tmp_path, "causal-lm")
     assert narrowest == 32
@@ -124,7 +124,7 @@ def test_every_family_gets_layers_that_exist_and_a_rank_that_fits(
     task: str, has_torch: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not has_torch:
-        monkeypatch.setattr("raflora.cli.setup.init_model.find_spec", lambda _: None)
+        monkeypatch.setattr("raflora.cli.setup.init_model.has_torch", lambda: False)
     families = [name for name in MAPPED[task] if has_torch or name in (*PLAIN_FAMILIES, *GATED_FAMILIES)]
     if not has_torch and task != "causal-lm":  # otherwise init leaves the head to the operator
         families = [name for name in families if head_of_family(task, name)]

@@ -39,7 +39,7 @@ def _asks_no_hub(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def without_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     """As on a coordinator's machine."""
-    monkeypatch.setattr("raflora.cli.setup.init_model.find_spec", lambda _: None)
+    monkeypatch.setattr("raflora.cli.setup.init_model.has_torch", lambda: False)
 
 
 @pytest.fixture

@@ -71,18 +71,14 @@ def modelfile(origin: Origin, template: str) -> str:
     if template:
         lines.append(f'TEMPLATE """{template}"""')
     if origin.asked and origin.asked.chat and (system := origin.asked.full_system_message):
-        lines.append(f'SYSTEM """{_within_quotes(system)}"""')
+        system = re.sub('"{3,}', '"', system)  # a Modelfile has no escape for the three marks that end a text
+        lines.append(f'SYSTEM """{system}"""')
     lines += [f'PARAMETER stop "{end}"' for end in origin.answer_ends if end.isprintable() and '"' not in end]
     # Ollama's OpenAI endpoints set the temperature to 1 if a request names none, but leave top_k alone.
     lines += ["PARAMETER temperature 0", "PARAMETER top_k 1", "PARAMETER repeat_penalty 1"]
     if origin.preprocessing and origin.preprocessing.max_length > _OLLAMA_CONTEXT:
         lines.append(f"PARAMETER num_ctx {origin.preprocessing.max_length}")
     return "\n".join(lines) + "\n"
-
-
-def _within_quotes(text: str) -> str:
-    """A Modelfile has no escape for the three quotation marks that end a text."""
-    return re.sub('"{3,}', '"', text)
 
 
 def _token_overrides(origin: Origin, served: ServedFormat) -> list[str]:

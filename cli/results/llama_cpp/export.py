@@ -3,7 +3,6 @@
 import json
 from contextlib import closing
 from dataclasses import dataclass, replace
-from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -19,6 +18,7 @@ from raflora.cli.results.report import Usage
 from raflora.cli.results.vllm import unknown_request
 from raflora.cli.setup.model_files import read_settings
 from raflora.cli.support.errors import Failed
+from raflora.cli.support.output import has_torch
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter
 from raflora.common.tasks import task_spec
@@ -71,7 +71,7 @@ class GgufExport:
         if origin.asked is None:
             return ServedFormat()
         plain = "" if origin.asked.chat else ollama_template.from_prompt_template(origin.asked.full_template)
-        if not (find_spec("torch") and find_spec("transformers")):
+        if not has_torch():
             return ServedFormat(plain)
         silence_libraries()  # must run before the next import loads them
         from raflora.worker.prediction.rendering import prompt_renderer  # noqa: PLC0415 - needs torch
@@ -97,13 +97,8 @@ class GgufExport:
 
         with TemporaryDirectory() as scratch:
             folder = with_chat_template(Path(self.checkpoint), origin.chat_template, Path(scratch))
-            write_base(
-                path,
-                sorted(weight_files(folder)),
-                self.layout,
-                list(origin.answer_ends.values()),
-                adds_start=served.adds_start,
-            )
+            ends = list(origin.answer_ends.values())
+            write_base(path, sorted(weight_files(folder)), self.layout, ends, adds_start=served.adds_start)
 
 
 def plan_export(origin: Origin, base: ModelConfig, *, with_base: bool) -> GgufExport:
