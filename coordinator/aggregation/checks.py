@@ -8,7 +8,7 @@ from raflora.common.errors import AdapterMismatch, InvalidRequest, NotFinite, Wr
 from raflora.common.lora.adapter import Array, Factors
 from raflora.common.lora.codec import is_within
 from raflora.coordinator.aggregation.low_rank import Matrix
-from raflora.coordinator.aggregation.updates import parts_of
+from raflora.coordinator.aggregation.stored import parts_of
 
 
 def check_inputs(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int]) -> None:

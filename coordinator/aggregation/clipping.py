@@ -95,9 +95,12 @@ class Clipped:
     @property
     def words(self) -> str:
         """The name of the part for messages."""
-        if self.high == 0:
-            return "the non-LoRA tensors"
-        return f"ranks {self.low + 1}-{self.high}" if self.high > self.low + 1 else f"rank {self.high}"
+        return describe_ranks(self.low, self.high) if self.high else "the non-LoRA tensors"
+
+
+def describe_ranks(low: int, high: int) -> str:
+    """Name a rank partition for messages: "ranks 1-4" or "rank 5"."""
+    return f"ranks {low + 1}-{high}" if high > low + 1 else f"rank {high}"
 
 
 def describe_change(part: str, times: float) -> str:

@@ -187,13 +187,10 @@ class _Compressed:
 def _compress(stack: Matrix) -> _Compressed:
     if stack.shape[1] >= stack.shape[0]:  # a QR would save nothing
         return _Compressed(None, None, stack)
-    thin = _by_cholesky(stack)
-    return _Compressed(*thin) if thin is not None else _Compressed(*_by_householder(stack))
-
-
-def _by_householder(stack: Matrix) -> tuple[Matrix, None, Matrix]:
-    basis, core = np.linalg.qr(stack)
-    return basis, None, core
+    if thin := _by_cholesky(stack):
+        return _Compressed(*thin)
+    basis, core = np.linalg.qr(stack)  # Householder
+    return _Compressed(basis, None, core)
 
 
 def _by_cholesky(stack: Matrix) -> tuple[Matrix, Matrix, Matrix] | None:
@@ -243,12 +240,9 @@ def _complete(rows: Matrix, reserve: Matrix) -> Matrix:
     This is Gram-Schmidt with pivoting: each step takes the reserve row with the largest component outside the current
     rows. With orthonormal reserve rows and j rows to go, the squared components sum to at least j, so no pivot is tiny.
     """
-    missing = len(reserve) - len(rows)
-    if missing == 0:
-        return np.zeros((0, rows.shape[1]))
     outside = _without(rows, _without(rows, reserve))
     taken: list[Matrix] = []
-    for _ in range(missing):
+    for _ in range(len(reserve) - len(rows)):
         # Round so that ties go to the first row, which keeps untouched rows in their order.
         best = int(np.argmax(np.round(np.linalg.norm(outside, axis=1), 6)))
         basis = np.vstack([rows, *taken])

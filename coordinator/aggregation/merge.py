@@ -98,7 +98,13 @@ class RoundMerge:
 
     def result(self, merged: Mapping[str, MergedModule], tensors: dict[str, Array]) -> AggregationResult:
         """Return the adapter of these modules and tensors, with its report."""
-        return self.inputs.annotated(assembled(merged, tensors, self.inputs.participation(self.levels)))
+        adapter = Adapter({name: module.factors for name, module in merged.items()}, tensors)
+        energy_lost = sum(module.energy_lost for module in merged.values())
+        spectra = [module.singular_values for module in merged.values()] or core_spectra(tensors)
+        certificate = worst_of(module.certificate for module in merged.values())
+        report = report_round(spectra, energy_lost, self.inputs.participation(self.levels), certificate)
+        changes = {name: module.base_change for name, module in merged.items() if module.base_change is not None}
+        return self.inputs.annotated(AggregationResult(adapter, report, changes))
 
     def started(self, module: str, previous: Factors) -> Factors:
         """Return a module's previous factors as the sites received them."""
@@ -136,19 +142,6 @@ def merge_module(job: ModuleJob) -> MergedModule:
             raise NotFinite(f"{job.name}: {error}; {merge.inputs.blame(module)}") from error
 
 
-def assembled(
-    merged: Mapping[str, MergedModule], tensors: dict[str, Array], participation: Participation
-) -> AggregationResult:
-    """Assemble a round's modules and tensors into one adapter with its report."""
-    adapter = Adapter({name: module.factors for name, module in merged.items()}, tensors)
-    energy_lost = sum(module.energy_lost for module in merged.values())
-    spectra = [module.singular_values for module in merged.values()] or core_spectra(tensors)
-    certificate = worst_of(module.certificate for module in merged.values())
-    report = report_round(spectra, energy_lost, participation, certificate)
-    changes = {name: module.base_change for name, module in merged.items() if module.base_change is not None}
-    return AggregationResult(adapter, report, changes)
-
-
 def _apply(job: ModuleJob, previous: Factors, module: ModuleRound) -> MergedModule:
     method = make_method(job.merge.options)
     momentum = job.merge.momentum
@@ -157,11 +150,11 @@ def _apply(job: ModuleJob, previous: Factors, module: ModuleRound) -> MergedModu
             raise AdapterMismatch(f"{job.name}: {method.name} cannot aggregate the core matrices in the updates")
         merged = method.merge(previous, module.updates, module.num_examples)
     else:
-        earlier = module_in(momentum.earlier, job.name) if momentum else None
-        terms = method.rule(replace(module, earlier=earlier))
+        terms = method.rule(module)
         if module.core is not None:
             terms = replace(terms, core_change=factored_core_delta(job.name, previous, module.core))
-        if momentum and earlier and momentum.is_nesterov:
-            return canonical(decompose(previous, momentum.on_terms(terms, earlier), module.updates))
+        if momentum and momentum.is_nesterov:
+            terms = momentum.on_terms(terms, module_in(momentum.earlier, job.name))
+            return canonical(decompose(previous, terms, module.updates))
         merged = canonical(decompose(previous, terms, module.updates))
     return merged if momentum is None else momentum.on_module(job.name, merged, previous)

@@ -66,3 +66,8 @@ class MethodFactory:
     name: str
     make: Callable[[MethodOptions], Method]
     settings: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, method: Method) -> "MethodFactory":
+        """Return the factory of a method that has no settings."""
+        return cls(method.name, lambda _: method)

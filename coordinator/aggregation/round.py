@@ -25,8 +25,8 @@ from raflora.coordinator.aggregation.contents import ChangeFile, HeldUpdate, Upd
 from raflora.coordinator.aggregation.merge import AggregationResult, MapFunction, RoundMerge
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.momentum import Momentum
-from raflora.coordinator.aggregation.site_updates import SiteUpdate, SiteUpdates, with_clipping
-from raflora.coordinator.moments_and_sketches.moment_merge import UpdatesWithMoments
+from raflora.coordinator.aggregation.site_updates import SiteUpdate, with_clipping
+from raflora.coordinator.moments_and_sketches.moment_merge import updates_of
 
 _LAYOUTS_KEPT = 64  # more distinct ranks than a federation has; bounds the cache
 
@@ -126,7 +126,7 @@ def merge_of(job: AggregationJob, run: MapFunction = map) -> RoundMerge:
         return UpdateFile(entry.scaling, entry.client_id, entry.path, job.layout_of(entry))
 
     sites = [SiteUpdate(e.client_id, content_of(e), e.rank, e.num_examples, e.steps, e.core_steps) for e in job.inputs]
-    inputs = _inputs_of(sites, bool(job.cores), frozenset(e.client_id for e in job.inputs if e.has_moments))
+    inputs = updates_of(sites, bool(job.cores), frozenset(e.client_id for e in job.inputs if e.has_moments))
     previous = StoredAdapter(job.previous, _layout(job.previous_spec, job.global_rank, WireDtype.FLOAT32))
     merge = RoundMerge(previous, inputs, job.options, job.levels, job.momentum, job.balances and inputs.has_cores)
     return merge if job.rule is None else with_clipping(merge, inputs, job.rule, run)
@@ -152,7 +152,7 @@ def aggregate_adapters(
         if _shapes_of(update.adapter) != shapes:
             raise AdapterMismatch(f"{update.client_id}: its modules or tensors differ from the global adapter's")
     senders = frozenset(update.client_id for update in updates if update.moments)
-    inputs = _inputs_of([_site_update(update) for update in updates], has_cores, senders)
+    inputs = updates_of([_site_update(update) for update in updates], has_cores, senders)
     merge = RoundMerge(previous, inputs, options, tuple(levels), momentum, balances and has_cores)
     return (merge if rule is None else with_clipping(merge, inputs, rule, map)).run(run)
 
@@ -161,11 +161,6 @@ def initialize_pool() -> None:
     """Initialize a pool process for `run`. It uses one BLAS thread, because results can depend on the thread count."""
     threadpool_limits(limits=1)
     keep_memory_flat()  # megabyte-sized matrices are allocated and freed as often as the coordinator's messages
-
-
-def _inputs_of(sites: Sequence[SiteUpdate], has_cores: bool, senders: frozenset[str]) -> SiteUpdates:
-    """`senders` are the sites whose updates hold input moments."""
-    return UpdatesWithMoments(sites, has_cores, senders=senders) if senders else SiteUpdates(sites, has_cores)
 
 
 def _site_update(update: EffectiveUpdate) -> SiteUpdate:

@@ -6,23 +6,23 @@ those of P, the previous global adapter. Factors of different clients are never 
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
 
 import numpy as np
 
-from raflora.common.lora.adapter import Array, Factors
+from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import check_finite, check_shapes, to_single
 from raflora.coordinator.aggregation.low_rank import LowRank, Matrix, truncate_by_squares, truncate_product
 from raflora.coordinator.aggregation.method import MergedModule, Method
 from raflora.coordinator.aggregation.small_stack import changes_of, factors_of
-from raflora.coordinator.aggregation.stored import StoredPart
+from raflora.coordinator.aggregation.stored import StoredPart, parts_of
 from raflora.coordinator.aggregation.svd.gram import truncate_in_float32
 from raflora.coordinator.aggregation.svd.iterated import is_large, truncate_stack
 from raflora.coordinator.aggregation.svd.stack import KEPT_BYTES, WeightedPart
 from raflora.coordinator.aggregation.terms import ModuleRound, Rule, Terms
-from raflora.coordinator.aggregation.updates import InMemoryPart, parts_of
+from raflora.coordinator.aggregation.updates import InMemoryPart
 
 _HELD_TWICE_BYTES = 256 << 20  # for a stacked copy of one module's factors that are in memory or slow to decode
 
@@ -53,33 +53,23 @@ def owned(ranks: Sequence[int], values: Sequence[float] | Matrix, global_rank: i
 
 
 def combine(
-    rule: WeightRule,
-    previous: Factors,
-    updates: Sequence[Factors],
-    num_examples: Sequence[int],
-    core_change: Array | None = None,
+    rule: WeightRule, previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int]
 ) -> MergedModule:
     """Combine one module's factors into the next global factors of the same rank.
 
-    `core_change` [out_features, rank] is what the clients' mean core matrix adds to the previous lora_B (see
-    raflora.common.lora.core_matrix). The rows of the previous lora_A must be orthonormal, as they are in every global
-    adapter of these methods.
+    The rows of the previous lora_A must be orthonormal, as they are in every global adapter of these methods.
 
     Raises InvalidRequest, WrongRank or AdapterMismatch if the factors are incompatible, or NotFinite if the result
     overflows float32.
     """
-    return canonical(truncated_stack(rule, previous, updates, num_examples, core_change))
+    return canonical(truncated_stack(rule, previous, updates, num_examples))
 
 
 def truncated_stack(
-    rule: WeightRule,
-    previous: Factors,
-    updates: Sequence[Factors],
-    num_examples: Sequence[int],
-    core_change: Array | None = None,
+    rule: WeightRule, previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int]
 ) -> LowRank:
     """Return the truncated SVD of the weighted average. Raises the same errors as `combine`."""
-    return _decompose_by(partial(weighted_products, rule), previous, updates, num_examples, core_change)
+    return _decompose_by(partial(weighted_products, rule), previous, updates, num_examples)
 
 
 def weighted_products(rule: WeightRule, module: ModuleRound) -> Terms:
@@ -125,24 +115,13 @@ def decompose(previous: Factors, terms: Terms, updates: Sequence[Factors] = ()) 
     return truncate_product(product.left, product.right, reserve, product.middle)
 
 
-def _merge_by(
-    rule: Rule,
-    previous: Factors,
-    updates: Sequence[Factors],
-    num_examples: Sequence[int],
-    core_change: Array | None = None,
-) -> MergedModule:
-    return canonical(_decompose_by(rule, previous, updates, num_examples, core_change))
+def _merge_by(rule: Rule, previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int]) -> MergedModule:
+    return canonical(_decompose_by(rule, previous, updates, num_examples))
 
 
-def _decompose_by(
-    rule: Rule, previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int], core_change: Array | None
-) -> LowRank:
+def _decompose_by(rule: Rule, previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int]) -> LowRank:
     check_shapes(previous, updates, num_examples)
-    terms = rule(ModuleRound.of(previous, updates, num_examples))
-    if core_change is not None:
-        terms = replace(terms, core_change=Factors(np.eye(previous.rank, dtype=np.float32), core_change))
-    return decompose(previous, terms, updates)
+    return decompose(previous, rule(ModuleRound.of(previous, updates, num_examples)), updates)
 
 
 def _kept(previous: Factors, weights: Matrix, core_change: Factors | None) -> WeightedPart:

@@ -14,7 +14,7 @@ from raflora.common.lora.codec import Layout, name_of_lora_A, name_of_lora_B, re
 from raflora.common.lora.remainder import rotate_back, rotated_values
 from raflora.common.recipe.adapter_steps import Role
 from raflora.coordinator.aggregation.clipping import clipped_factors, scale_change
-from raflora.coordinator.aggregation.updates import InMemoryPart, Part, Updates
+from raflora.coordinator.aggregation.updates import InMemoryPart, Part
 
 
 @dataclass(frozen=True)
@@ -148,19 +148,14 @@ def mean_of_changes(parts: Sequence[ChangePart], num_examples: Sequence[int]) ->
     return Factors(lora_A, lora_B)
 
 
-class StoredUpdates(Updates):
-    """All clients' factors of one module."""
+class StoredUpdates(Sequence[Factors]):
+    """All clients' factors of one module. Each access as a sequence element rereads and validates the factors."""
 
     def __init__(self, parts: Sequence[Part]) -> None:
-        self._parts = tuple(parts)
-
-    @property
-    def parts(self) -> Sequence[Part]:
-        """One part per client, in client order."""
-        return self._parts
+        self.parts = tuple(parts)  # one per client, in client order
 
     def __len__(self) -> int:
-        return len(self._parts)
+        return len(self.parts)
 
     @overload
     def __getitem__(self, index: int) -> Factors: ...
@@ -170,8 +165,8 @@ class StoredUpdates(Updates):
 
     def __getitem__(self, index: int | slice) -> Factors | Sequence[Factors]:
         if isinstance(index, slice):
-            return StoredUpdates(self._parts[index])
-        part = self._parts[index]
+            return StoredUpdates(self.parts[index])
+        part = self.parts[index]
         if isinstance(part, InMemoryPart):
             return part.factors
         if isinstance(part, StoredPart):
@@ -179,3 +174,8 @@ class StoredUpdates(Updates):
         lora_A = np.empty((part.rank, part.shape[1]), np.float32)
         part.read_lora_A(lora_A)
         return Factors(lora_A, part.read_lora_B(np.empty(part.shape[0] * part.rank, np.float32)))
+
+
+def parts_of(updates: Sequence[Factors]) -> Sequence[Part]:
+    """Return the updates as parts, whether they are in memory or in files."""
+    return updates.parts if isinstance(updates, StoredUpdates) else [InMemoryPart(update) for update in updates]

@@ -11,8 +11,9 @@ import numpy as np
 
 from raflora.common.lora.adapter import Array, Factors
 from raflora.coordinator.aggregation.low_rank import Matrix
+from raflora.coordinator.aggregation.stored import parts_of
 from raflora.coordinator.aggregation.svd.stack import WeightedPart
-from raflora.coordinator.aggregation.updates import InMemoryPart, parts_of
+from raflora.coordinator.aggregation.updates import InMemoryPart
 
 
 @dataclass(frozen=True)
@@ -25,7 +26,6 @@ class ModuleRound:
     updates: Sequence[Factors] = ()  # clipped, and read on demand; empty under secure aggregation
     read_mean: Callable[[], Factors] | None = None  # `mean_change` from sums, without the single updates
     core: Array | None = None  # the sites' merged core matrix, if they trained one with their slices
-    earlier: Factors | None = None  # the global factors of the round before; only with server momentum
 
     def mean_change(self) -> Factors:
         """Return each rank index's change, averaged over its owners by their examples. Zero if it has none."""

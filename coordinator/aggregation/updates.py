@@ -4,8 +4,6 @@ A method can treat them as a plain sequence of Factors. The stack (svd/stack.py)
 blocks, so that a round's memory use does not grow with the number of clients.
 """
 
-from abc import abstractmethod
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -28,15 +26,6 @@ class Part(Protocol):
 
     def read_lora_B(self, scratch: Array) -> Array:
         """Return a contiguous [out_features, rank] lora_B with scaling folded in, possibly in the flat `scratch`."""
-
-
-class Updates(Sequence[Factors]):
-    """Updates that can be read lazily. Each access as a sequence element rereads and validates the factors."""
-
-    @property
-    @abstractmethod
-    def parts(self) -> Sequence[Part]:
-        """The updates as lazy parts, in the same order."""
 
 
 @dataclass(frozen=True)
@@ -62,8 +51,3 @@ class InMemoryPart:
     def read_lora_B(self, scratch: Array) -> Array:  # noqa: ARG002 (factors in memory need no scratch buffer)
         """Return lora_B without copying it."""
         return self.factors.lora_B
-
-
-def parts_of(updates: Sequence[Factors]) -> Sequence[Part]:
-    """Return the updates as parts, whether they are in memory or in files."""
-    return updates.parts if isinstance(updates, Updates) else [InMemoryPart(update) for update in updates]

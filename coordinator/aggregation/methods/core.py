@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.adapter import Factors
-from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
+from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory
 
 
 def merge(_: Factors, __: Sequence[Factors], ___: Sequence[int]) -> MergedModule:
@@ -23,9 +23,5 @@ def merge(_: Factors, __: Sequence[Factors], ___: Sequence[int]) -> MergedModule
     raise AdapterMismatch("core: this method averages core matrices, but these are LoRA factors; use raflora for them")
 
 
-def _make(options: MethodOptions) -> Method:
-    # Every client has the full core matrix, so set averages_changes to allow adapter.download = "whole".
-    return Method(options.name, merge, trains_core=True, averages_changes=True, reads_only_sums=True)
-
-
-CORE = MethodFactory("core", _make)
+# Every client has the full core matrix, so set averages_changes to allow adapter.download = "whole".
+CORE = MethodFactory.of(Method("core", merge, trains_core=True, averages_changes=True, reads_only_sums=True))

@@ -19,7 +19,7 @@ import numpy as np
 from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import check_inputs, to_single
 from raflora.coordinator.aggregation.factor_means import mean_factors, without_decomposition
-from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
+from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory
 from raflora.coordinator.aggregation.stacking import owned, shares_of, stacked_average
 
 _REFUSAL = (
@@ -38,8 +38,4 @@ def merge(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[
     return without_decomposition(lora_B, lora_A, base_change=residual)
 
 
-def _make(options: MethodOptions) -> Method:
-    return Method(options.name, merge, service_refusal=_REFUSAL)
-
-
-FEDEX_LORA = MethodFactory("fedex-lora", _make)
+FEDEX_LORA = MethodFactory.of(Method("fedex-lora", merge, service_refusal=_REFUSAL))

@@ -18,7 +18,7 @@ from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import check_inputs
 from raflora.coordinator.aggregation.factor_means import mean_factors, without_decomposition
-from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
+from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory
 from raflora.coordinator.aggregation.stacking import owned, shares_of
 
 # The relative error allowed for a bfloat16 wire dtype: its unit roundoff is 2^-9, doubled for download and upload.
@@ -44,8 +44,4 @@ def _check_frozen(previous: Factors, update: Factors) -> None:
         raise AdapterMismatch(f"an update of rank {update.rank} has trained lora_A, which ffa-lora freezes")
 
 
-def _make(options: MethodOptions) -> Method:
-    return Method(options.name, merge, freezes_lora_A=True)
-
-
-FFA_LORA = MethodFactory("ffa-lora", _make)
+FFA_LORA = MethodFactory.of(Method("ffa-lora", merge, freezes_lora_A=True))

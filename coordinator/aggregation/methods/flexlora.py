@@ -14,7 +14,7 @@ from functools import partial
 
 import numpy as np
 
-from raflora.coordinator.aggregation.method import Method, MethodFactory, MethodOptions
+from raflora.coordinator.aggregation.method import Method, MethodFactory
 from raflora.coordinator.aggregation.stacking import Weights, combine, owned
 
 
@@ -23,8 +23,4 @@ def flexlora_weights(ranks: Sequence[int], num_examples: Sequence[int], global_r
     return Weights(np.zeros(global_rank), owned(ranks, num_examples, global_rank) / float(sum(num_examples)))
 
 
-def _make(options: MethodOptions) -> Method:
-    return Method(options.name, partial(combine, flexlora_weights))
-
-
-FLEXLORA = MethodFactory("flexlora", _make)
+FLEXLORA = MethodFactory.of(Method("flexlora", partial(combine, flexlora_weights)))

@@ -21,7 +21,7 @@ from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import check_inputs, to_single
 from raflora.coordinator.aggregation.factor_means import without_decomposition
 from raflora.coordinator.aggregation.low_rank import Matrix
-from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
+from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory
 from raflora.coordinator.aggregation.stacking import stacked_average
 
 _REFUSAL = (
@@ -46,8 +46,4 @@ def _fresh_rows(previous: Factors) -> Matrix:
     return rows
 
 
-def _make(options: MethodOptions) -> Method:
-    return Method(options.name, merge, service_refusal=_REFUSAL)
-
-
-FLORA = MethodFactory("flora", _make)
+FLORA = MethodFactory.of(Method("flora", merge, service_refusal=_REFUSAL))

@@ -21,10 +21,9 @@ def installed_method(name: str) -> MethodFactory | None:
     """Return the method that an installed package offers under this name, if any. Raises ConfigError."""
     for entry in entry_points(group=GROUP, name=name):
         try:
-            method = Method(name, partial(_merge, name, entry.load()))
+            return MethodFactory.of(Method(name, partial(_merge, name, entry.load())))
         except (ImportError, AttributeError) as error:
             raise ConfigError(f"aggregation method {name!r}: {entry.value} cannot be loaded: {error}") from None
-        return MethodFactory(name, lambda _: method)  # noqa: B023 - the loop ends here
     return None
 
 

@@ -14,13 +14,12 @@ global adapter. An index with no owner in the round keeps its direction. lam is 
   equals `ffa-lora`.
 """
 
-from collections.abc import Sequence
 from functools import partial
 
 import numpy as np
 
 from raflora.common.lora.adapter import Factors
-from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
+from raflora.coordinator.aggregation.method import Method, MethodFactory, MethodOptions
 from raflora.coordinator.aggregation.methods.raflora import RAFLORA, weight_rule
 from raflora.coordinator.aggregation.stacking import WeightRule, method_of
 from raflora.coordinator.aggregation.terms import ModuleRound, Terms
@@ -32,11 +31,6 @@ def moved_factors(rule: WeightRule, module: ModuleRound) -> Terms:
     change = module.mean_change()
     lam = rule(module.ranks, module.num_examples, started.rank).updates.sum(axis=0).astype(np.float32)
     return Terms.of(Factors(started.lora_A + lam[:, None] * change.lora_A, started.lora_B + lam * change.lora_B))
-
-
-def merge(rule: WeightRule, previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int]) -> MergedModule:
-    """Aggregate one module with raFLoRA on factors."""
-    return method_of(RAFLORA_FACTORS.name, partial(moved_factors, rule)).merge(previous, updates, num_examples)
 
 
 def _make(options: MethodOptions) -> Method:

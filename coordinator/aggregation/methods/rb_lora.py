@@ -18,7 +18,7 @@ from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import check_inputs
 from raflora.coordinator.aggregation.factor_means import mean_factors
 from raflora.coordinator.aggregation.low_rank import truncate_product
-from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
+from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory
 from raflora.coordinator.aggregation.methods.raflora import raflora_weights
 from raflora.coordinator.aggregation.stacking import canonical
 
@@ -31,8 +31,4 @@ def merge(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[
     return canonical(truncate_product(lora_B, lora_A, reserve=previous.lora_A.astype(float)))
 
 
-def _make(options: MethodOptions) -> Method:
-    return Method(options.name, merge)
-
-
-RB_LORA = MethodFactory("rb-lora", _make)
+RB_LORA = MethodFactory.of(Method("rb-lora", merge))

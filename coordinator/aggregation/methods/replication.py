@@ -18,7 +18,7 @@ from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import check_inputs
 from raflora.coordinator.aggregation.factor_means import mean_factors, without_decomposition
 from raflora.coordinator.aggregation.low_rank import Matrix
-from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
+from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory
 from raflora.coordinator.aggregation.stacking import owned, shares_of
 
 
@@ -39,8 +39,4 @@ def merge(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[
     return without_decomposition(*mean_factors(previous, updates, weights))
 
 
-def _make(options: MethodOptions) -> Method:
-    return Method(options.name, merge)
-
-
-REPLICATION = MethodFactory("replication", _make)
+REPLICATION = MethodFactory.of(Method("replication", merge))

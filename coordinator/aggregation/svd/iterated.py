@@ -2,6 +2,7 @@
 
 import hashlib
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 import numpy as np
 
@@ -43,8 +44,7 @@ def truncate_stack(
 def _by_product(stack: Stack, reserve: Matrix) -> LowRank:
     """Decompose the dense product if float32 overflows or the iteration does not converge. Slow, but bounded memory."""
     result = truncate_product(stack.dense(), np.eye(stack.shape[1]), reserve)
-    certificate = MergeCertificate("dense", captured=result.certificate.captured)
-    return LowRank(result.left, result.right, result.energy_lost, certificate)
+    return replace(result, certificate=MergeCertificate("dense", captured=result.certificate.captured))
 
 
 def _generator(entries: Sequence[WeightedPart]) -> np.random.Generator:

@@ -58,7 +58,8 @@ class Stack:
         if _BYTES * sum(rows) * sum(self.shape) > kept_bytes:
             kept_bytes -= _BYTES * max(rows) * sum(self.shape)  # reserve the buffer for uncached blocks
         self._blocks_kept = _blocks_for(rows, self.shape, kept_bytes)
-        self._spare = _empty_block(self.shape, max(rows[len(self._blocks_kept) :], default=0))
+        spare_rows = max(rows[len(self._blocks_kept) :], default=0)
+        [self._spare] = _blocks_for([spare_rows], self.shape, _BYTES * spare_rows * sum(self.shape))
         self.mean_rows = np.zeros((global_rank, self.shape[1]), np.float32)
         self._terms: list[float] = []
         for index in range(len(self._groups)):
@@ -174,8 +175,3 @@ def _blocks_for(rows: Sequence[int], shape: tuple[int, int], kept_bytes: int) ->
         blocks.append(_Block(lora_A.reshape(count, shape[1]), lora_B.reshape(shape[0], count), weights))
         piece = piece[size:]
     return blocks
-
-
-def _empty_block(shape: tuple[int, int], rows: int) -> _Block:
-    blocks = _blocks_for([rows], shape, _BYTES * rows * sum(shape))
-    return blocks[0]

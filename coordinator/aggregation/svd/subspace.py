@@ -85,7 +85,8 @@ class _Core:
     @cached_property
     def ritz(self) -> _Ritz:
         """The SVD of T, computed lazily because not every half pass needs it."""
-        return _ritz_of(self.T, self.rank)
+        left, values, right = small_svd(self.T, self.rank)
+        return _Ritz(left[:, : self.rank], values, right, left[:, self.rank : self.rank + 1])
 
 
 @dataclass(frozen=True)
@@ -245,7 +246,6 @@ class _Iteration:
         direction needlessly.
         """
         # One basis is finished: all its images lie in the other basis, whose newest block has not been multiplied yet.
-        # One basis is finished: all its images lie within the other one, whose newest block is not multiplied yet.
         finished, other = (self._P, self._Q) if self._steps % 2 else (self._Q, self._P)
         there = self._operator.forward
         back = self._operator.backward
@@ -398,9 +398,3 @@ class _Iteration:
 
     def _captured(self) -> float:
         return float(np.sum(self._core.ritz.values[: self._rank] ** 2))
-
-
-def _ritz_of(matrix: Matrix, rank: int) -> _Ritz:
-    """Return a small matrix's singular values and its first `rank` singular vectors."""
-    left, values, right = small_svd(matrix, rank)
-    return _Ritz(left[:, :rank], values, right, left[:, rank : rank + 1])
