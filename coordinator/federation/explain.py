@@ -146,7 +146,7 @@ def _in_exchange(state: State, opened: OpenRound, now: float) -> str:
 
 
 def _in_audit(state: State, opened: OpenRound, now: float) -> str:
-    missing = [a.client_id for a in opened.assignments if not a.is_done and not a.is_failed]
+    missing = [a.client_id for a in opened.assignments if a.is_outstanding]
     waiting = (
         f"; waiting for the workers of {some_and_count(missing)}, which their sites start again if they have exited"
     )
@@ -166,6 +166,7 @@ def _in_round(state: State, opened: OpenRound, now: float) -> str:
     left = max(0.0, opened.deadline_at - now)
     undone = [a for a in opened.assignments if not a.is_done]
     done = total - len(undone)
+    away = [a.client_id for a in undone if not a.is_failed and not state.clients[a.client_id].is_active]
     waiting = _waiting_for(state, opened)
     if opened.kind is Kind.EVALUATE:
         return (
@@ -175,7 +176,6 @@ def _in_round(state: State, opened: OpenRound, now: float) -> str:
     if opened.step is not MaskedStep.WORK:
         fewest = needed(state.known_rules, opened)
         what = ANSWERS[opened.step]
-        away = [a.client_id for a in undone if not a.is_failed and not state.clients[a.client_id].is_active]
         gone = f"; lost: {', '.join(away[:3])}" if away else ""
         return f"round {opened.number} is trained; {opened.tally.done} of at least {fewest} {what}{waiting}{gone}"
     quorum = state.known_rules.quorum_of(total)
@@ -184,8 +184,7 @@ def _in_round(state: State, opened: OpenRound, now: float) -> str:
         extended += f", sites stop within {approximate_duration(max(0.0, upload_by(state, opened) - now))}"
     elif state.known_rules.max_wait_seconds:
         extended += " or later while sites make progress"
-    absent = [a.client_id for a in undone if a.is_failed]
-    absent += [a.client_id for a in undone if not a.is_failed and not state.clients[a.client_id].is_active]
+    absent = [a.client_id for a in undone if a.is_failed] + away
     lost = f"; lost or failed: {', '.join(absent[:3])}" if absent else ""
     return (
         f"{done} of {total} updates, quorum {quorum}, deadline in {approximate_duration(left)}{extended}{waiting}{lost}"

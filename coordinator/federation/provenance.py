@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 from raflora.common.reports.protection import PrivacyRecord, SiteRecord
 from raflora.coordinator.federation.claims import PrivacyClaim
@@ -51,15 +51,6 @@ def privacy_record(state: State, number: int) -> PrivacyRecord:
         has_withdrawn = client.membership is Membership.WITHDRAWN
         budget = asdict(claim) if (claim := claims.get(name)) else {}
         if name in claims or has_withdrawn:
-            sites.append(
-                SiteRecord(
-                    name,
-                    updates.get(name, 0),
-                    name in in_head,
-                    has_withdrawn,
-                    name in tested,
-                    is_in_bases=name in in_bases,
-                    **budget,
-                )
-            )
+            site = SiteRecord(name, updates.get(name, 0), name in in_head, has_withdrawn, name in tested, **budget)
+            sites.append(replace(site, is_in_bases=name in in_bases))
     return PrivacyRecord(tuple(sites), audit.values if audit else ())

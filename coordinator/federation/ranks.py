@@ -79,8 +79,7 @@ def shared_rank(rules: Rules, clients: Sequence[Client]) -> int:
     """Return the highest rank whose secure sum would have enough organizations, or else the global rank."""
     highest: dict[str, int] = {}
     for client in (each for each in clients if rules.caps_rare_ranks and not each.profile.evaluates_only):
-        organisation = client.profile.organisation or client.client_id
-        highest[organisation] = max(client.rank, highest.get(organisation, 0))
+        highest[client.organisation] = max(client.rank, highest.get(client.organisation, 0))
     ranks = sorted(highest.values(), reverse=True)
     return ranks[rules.min_organisations - 1] if 0 < rules.min_organisations <= len(ranks) else rules.global_rank
 

@@ -146,6 +146,11 @@ class Assignment:
             return self.update is not None or self.evaluation is not None or bool(self.keys)
         return self.update is not None if self.step is MaskedStep.MASK else bool(self.answer_to(self.step))
 
+    @property
+    def is_outstanding(self) -> bool:
+        """Whether the current step is neither done nor failed."""
+        return not self.is_done and not self.is_failed
+
     def asked_for(self, step: MaskedStep) -> "Assignment":
         """Advance the assignment to `step`. If it did not complete the current step, fail it and drop that answer."""
         may_go_on = self.is_done or self.step is MaskedStep.CONFIRM  # the others' signatures suffice
@@ -182,7 +187,7 @@ class Tally:
         done = outstanding = 0
         for assignment in assignments:
             done += assignment.is_done and not assignment.is_failed
-            outstanding += not assignment.is_done and not assignment.is_failed
+            outstanding += assignment.is_outstanding
         return cls(done, outstanding)
 
     def __add__(self, other: "Tally") -> "Tally":
@@ -216,9 +221,7 @@ class OpenRound:
     def with_assignment(self, assignment: Assignment) -> "OpenRound":
         """Return a copy with one assignment replaced."""
         place = self._places[assignment.client_id]
-        before = self.assignments[:place]
-        after = self.assignments[place + 1 :]
-        changed = replace(self, assignments=(*before, assignment, *after))
+        changed = replace(self, assignments=(*self.assignments[:place], assignment, *self.assignments[place + 1 :]))
         # Update the tally incrementally. Recounting on every request would make a round quadratic in its cohort size.
         replaced = Tally.of([self.assignments[place]])
         changed.__dict__.update(_places=self._places, tally=self.tally - replaced + Tally.of([assignment]))

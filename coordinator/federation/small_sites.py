@@ -38,7 +38,7 @@ def may_skip(rules: Rules, training: Training, clients: Sequence[Client]) -> set
         hides_others = len(organizations) < fewest and client.rank >= rank
         has_other_blocks = blocks_of(profile, rules, training) != _nominal_blocks(profile, rules, training)
         if hides_others:
-            organizations.add(profile.organisation or client.client_id)
+            organizations.add(client.organisation)
         elif not has_other_blocks and place - len(found) >= rules.min_clients:
             found.add(client.client_id)
     return found if len(organizations) >= fewest else set()

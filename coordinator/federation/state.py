@@ -125,6 +125,11 @@ class Client:
         return self.membership is Membership.ACTIVE
 
     @property
+    def organisation(self) -> str:
+        """The client's organization. If none is recorded, the client is its own."""
+        return self.profile.organisation or self.client_id
+
+    @property
     def status(self) -> str:
         """The membership status for display, which distinguishes a revoked client from one that left."""
         is_revoked = self.membership is Membership.LEFT and self.last_failure == REVOKED
@@ -315,6 +320,16 @@ class State:
         return self.open if self.open is not None and self.open.kind is Kind.STATISTICS else None
 
     @property
+    def open_training(self) -> OpenRound | None:
+        """The open round, if it is a training round."""
+        return self.open if self.open is not None and self.open.kind is Kind.TRAIN else None
+
+    def open_as(self, kind: Kind, number: int, attempt: int) -> OpenRound | None:
+        """Return the open round, if it is this attempt at this round."""
+        opened = self.open
+        return opened if opened and (opened.kind, opened.number, opened.attempt) == (kind, number, attempt) else None
+
+    @property
     def head_query(self) -> str:
         """The next sum of a private head. Empty if there is none."""
         return next(iter(self.known_rules.head_queries[len(self.head.answered) if self.head else 0 :]), "")
@@ -433,7 +448,7 @@ class State:
         if self.open is None or self.phase is Phase.AGGREGATING:
             return None
         assignment = self.open.assignment_of(client_id)
-        return None if assignment is None or assignment.is_done or assignment.is_failed else assignment
+        return assignment if assignment and assignment.is_outstanding else None
 
     @property
     def evaluation_interval(self) -> int:

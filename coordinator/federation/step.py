@@ -8,6 +8,7 @@ then responds. A rejected request raises a typed error and produces no events.
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import reduce
 from math import inf
 from typing import Any, TypeAlias
 
@@ -142,11 +143,8 @@ def step(
     Raises a typed error, and changes nothing, if the request is rejected.
     """
     outcome, decided = _DECISIONS[type(request)](state, request, now)
-    events: list[Event] = []
-    after = state
-    for event in decided:
-        after = evolve(after, event)
-        events.append(event)
+    events = list(decided)
+    after = reduce(evolve, decided, state)
     for _ in range(_MAX_CASCADE):
         next_event = due(after, now, full_at, progress_at)
         if next_event is None:
@@ -204,12 +202,9 @@ def _leave(state: State, request: Leave, _now: float) -> Decision:
 
 
 def _claim(state: State, request: Claim, _now: float) -> Decision:
-    opened = state.open
-    asked = (request.kind, request.number, request.attempt)
-    if opened is None or (opened.kind, opened.number, opened.attempt) != asked:
-        return Outcome.STALE, ()
-    assignment = opened.assignment_of(request.client_id)
-    if assignment is None or assignment.is_done or assignment.is_failed or assignment.step is not request.step:
+    opened = state.open_as(request.kind, request.number, request.attempt)
+    assignment = opened.assignment_of(request.client_id) if opened else None
+    if assignment is None or not assignment.is_outstanding or assignment.step is not request.step:
         return Outcome.STALE, ()
     if state.phase is Phase.AGGREGATING:
         return Outcome.ROUND_CLOSED, ()
@@ -231,8 +226,7 @@ def _submit_update(state: State, request: SubmitUpdate, _now: float) -> Decision
             f"client {request.client_id!r}, round {request.number}: update {request.update.digest[:12]}, but "
             f"{assignment.update.digest[:12]} was already accepted; the first one is kept"
         )
-    is_over = state.phase is Phase.AGGREGATING or assignment.step.is_unmasking
-    if is_over:
+    if state.phase is Phase.AGGREGATING or assignment.step.is_unmasking:
         return Outcome.ROUND_CLOSED, ()
     if state.known_rules.masks_updates and assignment.step is not MaskedStep.MASK:
         raise InvalidRequest(
@@ -246,7 +240,7 @@ def _submit_update(state: State, request: SubmitUpdate, _now: float) -> Decision
         raise InvalidRequest(
             f"client {request.client_id!r}: num_examples {request.update.num_examples}, but it joined with {declared}"
         )
-    training = state.open.training if state.open and state.open.kind is Kind.TRAIN else None
+    training = state.open_training.training if state.open_training else None
     covered = rounds_covered(state, training, request.client_id) if training and training.skips_rounds else None
     return Outcome.ACCEPTED, (UpdateAccepted(request.client_id, replace(request.update, rounds_covered=covered)),)
 
@@ -270,8 +264,7 @@ def _submit_evaluation(state: State, request: SubmitEvaluation, _now: float) -> 
 
 
 def _fail(state: State, request: Fail, _now: float) -> Decision:
-    assignment = state.open.assignment_of(request.client_id) if state.open else None
-    if assignment is None or assignment.is_done or assignment.is_failed or state.phase is Phase.AGGREGATING:
+    if (assignment := state.takeable_by(request.client_id)) is None:
         return Outcome.STALE, ()
     if request.lease_token == 0 or request.lease_token != assignment.lease_token:
         return Outcome.SUPERSEDED, ()  # 0 is never a valid lease, even while the task is unclaimed
@@ -299,12 +292,7 @@ def _report_retention(state: State, request: ReportRetention, _now: float) -> De
 
 def _submitted_to(state: State, request: SubmitUpdate | SubmitEvaluation, kind: Kind) -> Assignment | Outcome:
     """Return the assignment that a submission belongs to, or the submission's outcome if its round is over."""
-    opened = state.open
-    if opened is not None and (opened.number, opened.attempt, opened.kind) == (
-        request.number,
-        request.attempt,
-        kind,
-    ):
+    if opened := state.open_as(kind, request.number, request.attempt):
         assignment = opened.assignment_of(request.client_id)
         if assignment is None:
             raise UnknownTask(f"client {request.client_id!r} has no task in round {request.number}")
@@ -344,8 +332,7 @@ def _does_lease_hold(state: State, assignment: Assignment, request: SubmitUpdate
 def _initialize(state: State, request: Initialize, _now: float) -> Decision:
     if state.rules is not None:
         return NOTHING
-    founded = FederationFounded(request.rules, request.manifest_digest, request.adapter_digest)
-    return Outcome.ACCEPTED, (founded,)
+    return Outcome.ACCEPTED, (FederationFounded(request.rules, request.manifest_digest, request.adapter_digest),)
 
 
 def _note_silence(state: State, request: NoteSilence, _now: float) -> Decision:

@@ -85,7 +85,7 @@ def rounds_left(state: State) -> RoundPlan:
 
 def rounds_for(state: State, passes: float) -> int:
     """Return the number of rounds in all, if they keep their length until these passes are complete."""
-    opened = [state.open] if state.open is not None and state.open.kind is Kind.TRAIN else []
+    opened = [state.open_training] if state.open_training else []
     work = max(0.0, _work_left(state, passes) - sum(map(work_in, opened)))
     return state.round + len(opened) + ceil(round(work / rounds_left(state).local_epochs, 6))
 

@@ -40,7 +40,7 @@ from raflora.coordinator.federation.workload import rounds_for
 
 def next_round(state: State) -> int:
     """Return the first round whose settings are not fixed yet."""
-    return state.round + 1 + (state.open is not None and state.open.kind is Kind.TRAIN)
+    return state.round + 1 + (state.open_training is not None)
 
 
 def change_training(state: State, request: ChangeTraining, now: float) -> Decision:

@@ -104,8 +104,8 @@ def recovery(state: State, why: str, to_round: int | None, now: float) -> Rolled
     tries = earlier.tries % (rules.recovery.max_rollbacks + 1) + 1 if earlier else 1
     is_pausing = tries > rules.recovery.max_rollbacks
     number = state.round + 1
-    is_training = state.open is not None and state.open.kind is Kind.TRAIN
-    training = current.continued(number, like=number if is_training else state.round, num_rounds=rules.num_rounds)
+    like = number if state.open_training else state.round
+    training = current.continued(number, like=like, num_rounds=rules.num_rounds)
     rate = training.learning_rate * training.start_fraction
     if is_pausing:
         outcome = f"after {rules.recovery.max_rollbacks} tries it no longer lowers the learning rate"
@@ -157,12 +157,12 @@ def _is_majority(state: State, kind: Kind, votes: Mapping[str, bool]) -> bool:
     """Return whether more than half of the voting organizations agree, and more than one if several take such tasks."""
     ballots: dict[str, list[bool]] = defaultdict(list)
     for client_id, vote in votes.items():
-        ballots[state.clients[client_id].profile.organisation or client_id].append(vote)
+        ballots[state.clients[client_id].organisation].append(vote)
     agreeing = sum(2 * sum(own) > len(own) for own in ballots.values())
     if 2 * agreeing <= len(ballots):
         return False
     able = (c for c in state.clients.values() if kind is Kind.EVALUATE or not c.profile.evaluates_only)
-    members = {c.profile.organisation or c.client_id for c in able if not c.is_shut_out}
+    members = {c.organisation for c in able if not c.is_shut_out}
     return agreeing > 1 or len(members) == 1
 
 

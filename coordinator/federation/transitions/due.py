@@ -80,7 +80,7 @@ def is_waiting_for_invited(state: State) -> bool:
 
 
 def _awaited(state: State, opened: OpenRound) -> Iterator[Assignment]:
-    pending = (a for a in opened.assignments if not a.is_done and not a.is_failed)
+    pending = (a for a in opened.assignments if a.is_outstanding)
     return (a for a in pending if state.clients[a.client_id].is_active or may_resume(state, opened, a))
 
 
@@ -125,10 +125,8 @@ def _evaluation(state: State, now: float) -> RoundOpened:
 
 
 def _next_round(state: State, now: float) -> RoundOpened:
-    rules = state.known_rules
-    number = state.round + 1
-    attempt = state.attempt + 1
-    return RoundOpened(Kind.TRAIN, number, attempt, now, now + rules.round_deadline_seconds, next_cohort(state))
+    deadline = now + state.known_rules.round_deadline_seconds
+    return RoundOpened(Kind.TRAIN, state.round + 1, state.attempt + 1, now, deadline, next_cohort(state))
 
 
 def _has_enough(state: State) -> bool:
@@ -179,15 +177,11 @@ def _due_in_training(state: State, opened: OpenRound, now: float, *, had_no_room
         return abandon_attempt(rules, opened, reason)
     # Once unmasking has begun, keep extending: a second sum over different members would leak information.
     if is_late and (is_opening or had_no_room or not opened.is_extended):
-        return _extended(state, now)
+        return RoundExtended(now + rules.round_deadline_seconds)
     if is_late:
         reason = f"only {have} of {fewest} {what} after the deadline was extended once"
         return abandon_attempt(rules, opened, reason)
     return None
-
-
-def _extended(state: State, now: float) -> RoundExtended:
-    return RoundExtended(now + state.known_rules.round_deadline_seconds)
 
 
 def _failures(opened: OpenRound) -> str:

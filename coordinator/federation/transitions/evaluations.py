@@ -53,11 +53,6 @@ def without_sum(state: State, reason: str, now: float) -> EvaluationClosed:
 
 def publish_sums(state: State, request: PublishSums, now: float) -> Decision:
     """Close the evaluation with what its secure sum has given."""
-    opened = state.open
-    if opened is None or (opened.kind, opened.number, opened.attempt) != (
-        Kind.EVALUATE,
-        request.number,
-        request.attempt,
-    ):
+    if state.open_as(Kind.EVALUATE, request.number, request.attempt) is None:
         return Outcome.STALE, ()
     return Outcome.ACCEPTED, (EvaluationClosed.of(state, now, request.secure, request.totals),)

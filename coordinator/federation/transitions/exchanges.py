@@ -45,11 +45,9 @@ def exchange_before_round(state: State, now: float) -> RoundOpened | ExchangeFai
         return None
     asked = _to_ask(state, head)
     if shortfall := _shortfall(state, asked):
-        return (
-            None
-            if state.freezes_head and not state.head_query
-            else exchange_failed(state, f"{shortfall} {rules.exchange_kind.uploads}", now)
-        )
+        if state.freezes_head and not state.head_query:
+            return None
+        return exchange_failed(state, f"{shortfall} {rules.exchange_kind.uploads}", now)
     cohort = tuple((client.client_id, client.rank) for client in asked)
     return RoundOpened(Kind.STATISTICS, EXCHANGE, head.exchanges + 1, now, now + rules.round_deadline_seconds, cohort)
 
@@ -113,7 +111,7 @@ def _to_ask(state: State, head: Head) -> list[Client]:
 
 def _shortfall(state: State, clients: Iterable[Client], verb: str = "offered") -> str:
     """Return why these clients are too few for a sum, or an empty string."""
-    found = len({client.profile.organisation or client.client_id for client in clients})
+    found = len({client.organisation for client in clients})
     fewest = state.known_rules.min_organisations
     if found < fewest:
         return f"only {found} of the {fewest} organizations that secure aggregation needs {verb}"

@@ -33,6 +33,11 @@ def due_extension(state: State) -> TrainingChanged | None:
         f"{found.sentence}, so the run makes {passes:g} passes in place of {current.passes:g} (rounds.max_passes)"
     )
     training = replace(current.in_longer_run(state.round + 1, num_rounds), passes=passes)
+    return planned_change(state, sentence, training, num_rounds)
+
+
+def planned_change(state: State, sentence: str, training: Training, num_rounds: int) -> TrainingChanged:
+    """Return the event for a change that the coordinator has derived from the passes."""
     change = Change(state.round, sentence, training, num_rounds, state.configured_rounds, is_planned=True)
     return TrainingChanged(change)
 

@@ -60,17 +60,12 @@ def abandon_attempt(rules: Rules, opened: OpenRound, reason: str) -> RoundAbando
 
 def answer_step(state: State, request: AnswerStep, _now: float) -> Decision:
     """Accept a client's answer to a step. Raises UnknownTask, or UpdateConflict for a second, different answer."""
-    opened = state.open
     whose = f"client {request.client_id!r}, round {request.number}"
     if not state.known_rules.masks_updates:
         raise UnknownTask(f"{whose}: no such task, because this federation does not use secure aggregation")
     # Compare the kind too: a round's evaluation has the same number, and a retried answer can arrive that late.
-    asked = (
-        Kind.EVALUATE if request.of_evaluation else kind_of_upload(request.number),
-        request.number,
-        request.attempt,
-    )
-    if opened is None or (opened.kind, opened.number, opened.attempt) != asked:
+    kind = Kind.EVALUATE if request.of_evaluation else kind_of_upload(request.number)
+    if (opened := state.open_as(kind, request.number, request.attempt)) is None:
         return Outcome.STALE, ()
     assignment = opened.assignment_of(request.client_id)
     if assignment is None:

@@ -116,10 +116,8 @@ def withdraw(state: State, request: Withdraw, now: float) -> Decision:
     client = known_client(state, request.client_id)
     if client.membership is Membership.WITHDRAWN:
         return NOTHING
-    return Outcome.ACCEPTED, (
-        ClientWithdrawn(request.client_id),
-        *_abandon_if_contributed(state, request.client_id, "has withdrawn", now),
-    )
+    abandoned = _abandon_if_contributed(state, request.client_id, "has withdrawn", now)
+    return Outcome.ACCEPTED, (ClientWithdrawn(request.client_id), *abandoned)
 
 
 def _abandon_if_contributed(
@@ -131,17 +129,13 @@ def _abandon_if_contributed(
     aggregation round is aggregated anyway, because a second sum without this client would reveal its update.
     """
     opened = state.open
-    if opened is None or state.phase is not Phase.AGGREGATING or not _contributed(opened, client_id):
+    if opened is None or state.phase is not Phase.AGGREGATING or is_masked(state.known_rules, opened):
         return ()
-    if is_masked(state.known_rules, opened):
+    if all(each.client_id != client_id for each in opened.contributions):
         return ()
     if opened.kind is Kind.STATISTICS:
         return (ExchangeFailed(f"{client_id} {why}", now),)  # the other clients are asked again
     return (abandon_attempt(state.known_rules, opened, f"{client_id} {why}"),)
-
-
-def _contributed(opened: OpenRound, client_id: str) -> bool:
-    return any(contribution.client_id == client_id for contribution in opened.contributions)
 
 
 def set_rank(state: State, request: SetRank, _now: float) -> Decision:

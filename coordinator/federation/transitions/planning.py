@@ -9,8 +9,8 @@ from math import isclose
 
 from raflora.common.recipe.round_plan import RoundPlan, Workload, duration_of, plan_rounds
 from raflora.coordinator.federation.events import TrainingChanged
-from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.state import State
+from raflora.coordinator.federation.transitions.extension import planned_change
 from raflora.coordinator.federation.workload import rounds_left, with_fixed_rounds, workload_of
 
 _DRIFT = 1.5  # the factor by which the best number of rounds may differ from the planned one
@@ -82,6 +82,4 @@ def _change_to(plan: RoundPlan, load: Workload, state: State) -> TrainingChanged
     sentence = f"the coordinator planned rounds {number} to {num_rounds}, of {passes:.2g} passes each; {why}"
     if skipping:
         sentence += f"; {len(skipping)} of {len(load.sites)} sites have so few records that they skip some rounds"
-    return TrainingChanged(
-        Change(state.round, sentence, training, num_rounds, state.configured_rounds, is_planned=True)
-    )
+    return planned_change(state, sentence, training, num_rounds)

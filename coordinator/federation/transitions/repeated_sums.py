@@ -10,7 +10,7 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.text.formatting import first_few
 from raflora.coordinator.federation.events import RoundAbandoned
 from raflora.coordinator.federation.ranks import cohort_of, select_cohort
-from raflora.coordinator.federation.rounds import Cohort, Kind
+from raflora.coordinator.federation.rounds import Cohort
 from raflora.coordinator.federation.small_sites import due_clients
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.transitions.divergence import has_divergent_site
@@ -29,9 +29,9 @@ def next_cohort(state: State) -> Cohort:
 
 def pause_for_other_members(state: State) -> RoundAbandoned | None:
     """Return the event that ends the open round if its sum would have other members than the discarded one."""
-    opened = state.open
+    opened = state.open_training
     earlier = _discarded_members(state)
-    if opened is None or opened.kind is not Kind.TRAIN or not earlier:
+    if opened is None or not earlier:
         return None
     if opened.step is MaskedStep.WORK and has_divergent_site(state, opened):
         return None  # the other sites have yet to show whether training has diverged, and the next step checks again

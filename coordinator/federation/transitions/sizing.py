@@ -8,9 +8,9 @@ from raflora.common.recipe.run_length import USUAL_LEARNING_RATE, USUAL_REPEATS,
 from raflora.common.recipe.versions import FIRST
 from raflora.coordinator.federation.events import TrainingChanged
 from raflora.coordinator.federation.rules import Planning, Rules
-from raflora.coordinator.federation.schedule import Change, Training
+from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import State
-from raflora.coordinator.federation.transitions.extension import most_passes
+from raflora.coordinator.federation.transitions.extension import most_passes, planned_change
 from raflora.coordinator.federation.workload import records_in, rounds_for
 
 
@@ -66,7 +66,7 @@ def due_sizing(state: State) -> TrainingChanged | None:
         return None
     wanted = sized(current, rules, records)
     sentence = sizing_sentence(current, wanted, sum(records))
-    return _change(state, sentence, wanted, rounds_for(state, wanted.passes or 0.0))
+    return planned_change(state, sentence, wanted, rounds_for(state, wanted.passes or 0.0))
 
 
 def _end(state: State, current: Training, given_rate: float) -> TrainingChanged:
@@ -77,12 +77,7 @@ def _end(state: State, current: Training, given_rate: float) -> TrainingChanged:
     num_rounds = state.known_rules.num_rounds
     training = current.continued(number, like=number, num_rounds=num_rounds)
     sentence = "the rule for few records no longer applies, so training goes on with the usual settings"
-    return _change(state, sentence, replace(training, learning_rate=rate, has_few_records=False), num_rounds)
-
-
-def _change(state: State, sentence: str, training: Training, num_rounds: int) -> TrainingChanged:
-    change = Change(state.round, sentence, training, num_rounds, state.configured_rounds, is_planned=True)
-    return TrainingChanged(change)
+    return planned_change(state, sentence, replace(training, learning_rate=rate, has_few_records=False), num_rounds)
 
 
 def _are_few(planning: Planning | None, records: Sequence[int]) -> bool:
