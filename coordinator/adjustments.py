@@ -1,6 +1,6 @@
 """The operator's changes to a running federation: validates new settings, and finds the kept adapters."""
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import asdict
 from hashlib import sha256
@@ -53,23 +53,24 @@ def change_request(config: CoordinatorConfig, state: State, given: Mapping[str, 
             f"training: at most batch_size {_MAX_BATCH_SIZE} and local_steps {_MAX_STEPS} are possible"
         )
     if config.aggregation.masked:
-        try:
-            check_secure_aggregation(config.model_copy(update={"training": training}))
-        except ConfigError as error:
-            raise InvalidRequest(str(error)) from None
+        _check_with(check_secure_aggregation, config, training=training)
     num_rounds = 0
     if NUM_ROUNDS in given:
         num_rounds = _validated("rounds", config.rounds, {"num_rounds": given[NUM_ROUNDS]}).num_rounds or 0
     finish_in = ""
     if FINISH_IN in given:
         rounds = _validated("rounds", config.rounds, {"finish_in": given[FINISH_IN]})
-        try:
-            check_time_limit(config.model_copy(update={"rounds": rounds}))
-        except ConfigError as error:
-            raise InvalidRequest(str(error)) from None
+        _check_with(check_time_limit, config, rounds=rounds)
         finish_in = rounds.finish_in
     passes = _passes(config, given) if PASSES in given else 0.0
     return ChangeTraining(initial, {name: getattr(training, name) for name in wanted}, num_rounds, finish_in, passes)
+
+
+def _check_with(check: Callable[[CoordinatorConfig], None], config: CoordinatorConfig, **sections: Section) -> None:
+    try:
+        check(config.model_copy(update=sections))
+    except ConfigError as error:
+        raise InvalidRequest(str(error)) from None
 
 
 def _passes(config: CoordinatorConfig, given: Mapping[str, str]) -> float:

@@ -5,7 +5,7 @@ that `[adapter]` rejects, each with the reason or the equivalent setting.
 """
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -51,11 +51,6 @@ UNSUPPORTED_LORA_OPTIONS: Mapping[str, str] = {
     "init_lora_weights": "the coordinator initializes the adapter from rounds.seed (lora_A random, lora_B zero); other "
     "initializations (PiSSA, OLoRA, LoftQ, ...) modify the base model, which must stay unchanged; remove this option",
 }
-
-
-def explain_unsupported_options(keys: Iterable[str]) -> str:
-    """Return an explanation for each key that is an unsupported `LoraConfig` option, or an empty string."""
-    return "; ".join(f"{key}: {UNSUPPORTED_LORA_OPTIONS[key]}" for key in keys if key in UNSUPPORTED_LORA_OPTIONS)
 
 
 class BaseModelConfig(Section):
@@ -164,9 +159,10 @@ class AdapterConfig(Section):
     @model_validator(mode="before")
     @classmethod
     def _reject_unsupported_peft_options(cls, content: Any) -> Any:
-        if refused := explain_unsupported_options(content if isinstance(content, dict) else ()):
-            raise ValueError(refused)
-        if not (isinstance(content, dict) and content.get("initial")):
+        given = content if isinstance(content, dict) else {}
+        if refused := [f"{key}: {UNSUPPORTED_LORA_OPTIONS[key]}" for key in given if key in UNSUPPORTED_LORA_OPTIONS]:
+            raise ValueError("; ".join(refused))
+        if not given.get("initial"):
             return content
         # Head statistics and basis sketches describe the base model without any adapter.
         unused = (("head", "closed-form"), ("bases", "data"))

@@ -24,9 +24,7 @@ from raflora.common.errors import (
 )
 from raflora.common.lora.adapter import AdapterSpec, check_rank
 from raflora.common.lora.codec import encode
-from raflora.common.modes import Protection
 from raflora.common.system.failpoints import reach
-from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.engine import Engine
 from raflora.coordinator.federation.provenance import may_return_to
@@ -42,16 +40,7 @@ from raflora.coordinator.global_adapter.warm_start import (
 )
 from raflora.coordinator.manifest import Manifest, WarmStart, read_spec_file
 from raflora.coordinator.round_phases import TransferTimes
-from raflora.coordinator.settings_checks import (
-    check_core,
-    check_download,
-    check_momentum,
-    check_private,
-    check_ranks,
-    check_secure_aggregation,
-    check_time_limit,
-    check_unchanged,
-)
+from raflora.coordinator.settings_checks import check_unchanged
 from raflora.coordinator.settings_rules import rules_of
 from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
 from raflora.coordinator.stores.disk import Disk, DiskLimits
@@ -115,11 +104,6 @@ class CoordinatorContext:
         if self._given is not None:
             return self._given.start_of(self.config.model.task)
         return self.manifest.warm_start if self.manifest else None
-
-    @property
-    def initial_digest(self) -> str:
-        """The digest of the adapter of a warm start, or an empty string."""
-        return start.digest if (start := self.warm_start) else ""
 
     @property
     def reference_digest(self) -> str:
@@ -270,9 +254,8 @@ class CoordinatorContext:
     def _needed(self) -> set[str]:
         state = self.engine.state
         keep = {*self._pins, *state.required_blobs}
-        keep |= {
-            r.adapter_digest for r in state.history[-self.config.store.keep_rounds :] if may_return_to(state, r.number)
-        }
+        recent = state.history[-self.config.store.keep_rounds :]
+        keep |= {record.adapter_digest for record in recent if may_return_to(state, record.number)}
         if self._slices is not None:
             keep |= self._slices.digests()
         return keep
@@ -304,10 +287,8 @@ class CoordinatorContext:
         return found
 
     def _expanded_bytes(self) -> int:
-        if self.config.limits.max_partition_norm is None:
-            return 0
-        opened = self.engine.state.open
-        if opened is None or opened.kind is not Kind.TRAIN or not self.known_manifest.uploads_changes:
+        opened = self.engine.state.open_training
+        if self.config.limits.max_partition_norm is None or opened is None or not self.known_manifest.uploads_changes:
             return 0
         ranks = Counter(each.rank for each in opened.assignments if not each.is_failed)
         return sum(count * self.known_manifest.update_layout(rank).size_bytes for rank, count in ranks.items())
@@ -323,26 +304,6 @@ class CoordinatorContext:
         self.manifest = manifest
         self._given = None
         self._slices = Slices(self.blobs, manifest, self._granted_ranks, self._drop, self.on_disk)
-
-
-def check_settings(config: CoordinatorConfig) -> None:
-    """Run the checks on the settings that pydantic cannot do. Raises ConfigError."""
-    method = make_method(config.aggregation.options)
-    if method.service_refusal:
-        raise ConfigError(f"aggregation.method {method.name}: {method.service_refusal}; run it with raflora simulate")
-    check_download(config.adapter.download, config.aggregation.options)
-    check_momentum(config.aggregation.momentum, config.aggregation.options)
-    if config.adapter.core:
-        check_core(config.adapter.download, config.aggregation.options)
-    check_ranks(config)
-    if config.aggregation.protection is Protection.PRIVATE:
-        check_private(config)
-    if config.aggregation.masked:
-        try:
-            check_secure_aggregation(config)
-        except ConfigError as error:
-            raise ConfigError(f"{error}. To do without it, use `raflora init --no-secure-aggregation`") from None
-        check_time_limit(config)
 
 
 def read_spec(config: CoordinatorConfig, path: Path) -> tuple[AdapterSpec, str]:

@@ -2,7 +2,6 @@
 
 import hashlib
 import json
-from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from math import ceil, sqrt
@@ -180,7 +179,10 @@ class Manifest:
                 aggregation=AggregationConfig.model_validate(fields["aggregation"]),
                 training=TrainingConfig.model_validate(fields["training"]),
                 base_model_digest=fields["base_model_digest"],
-                spec=spec_from_json(fields),
+                spec=AdapterSpec(
+                    tuple(ModuleShape(name, out, into) for name, out, into in fields["modules"]),
+                    tuple(TensorShape(name, tuple(shape)) for name, shape in fields["tensors"]),
+                ),
                 warm_start=TypeAdapter(WarmStart | None).validate_python(fields.get("warm_start")),
                 recipe_name=fields.get("recipe", ""),
             )
@@ -306,6 +308,11 @@ class Manifest:
     def sketch_layout(self, rank: int) -> Layout:
         """Return the file layout of the basis sketch of a client with this rank."""
         return sketch_layout(self.spec, rank, self.adapter.global_rank, self.adapter.wire_dtype)
+
+    @property
+    def global_layout(self) -> Layout:
+        """The file layout of the stored global adapter, which is in float32."""
+        return Layout(self.trained_spec, self.adapter.global_rank)
 
     def layout(self, rank: int) -> Layout:
         """Return the file layout of a slice at this rank."""
@@ -545,14 +552,6 @@ def remainder_bytes(spec: AdapterSpec, adapter: AdapterConfig, rank: int) -> int
     """Return the number of bytes that a client of this rank downloads in addition to its slice."""
     has_more = adapter.gives_whole_adapter and rank < adapter.global_rank
     return RemainderLayout(spec, rank, adapter.global_rank, adapter.remainder).size_bytes if has_more else 0
-
-
-def spec_from_json(fields: Mapping[str, Any]) -> AdapterSpec:
-    """Parse the adapter spec from a manifest's JSON fields."""
-    return AdapterSpec(
-        tuple(ModuleShape(name, out, into) for name, out, into in fields["modules"]),
-        tuple(TensorShape(name, tuple(shape)) for name, shape in fields["tensors"]),
-    )
 
 
 def read_spec_file(path: Path) -> tuple[AdapterSpec, str]:

@@ -27,7 +27,6 @@ from raflora.coordinator.federation.state import State
 from raflora.coordinator.global_adapter.publishing import PublishedAdapter
 from raflora.coordinator.global_adapter.warm_start import AdapterReader
 from raflora.coordinator.identity.security import Security, security_of
-from raflora.coordinator.initialization import check_settings
 from raflora.coordinator.log_throttle import LogThrottle
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.service import CoordinatorService
@@ -39,7 +38,7 @@ from raflora.coordinator.servicers.identity import IdentityServicer
 from raflora.coordinator.servicers.interceptor import ErrorInterceptor
 from raflora.coordinator.servicers.metrics import MetricsCollector, show_metrics
 from raflora.coordinator.servicers.status import StatusServicer
-from raflora.coordinator.settings_checks import as_founded
+from raflora.coordinator.settings_checks import as_founded, check_settings
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.database import public_name, sqlite_file
 from raflora.coordinator.stores.journal import SqlJournal
@@ -63,13 +62,10 @@ from raflora.v1 import (
 _DISK_THREADS = 32  # most of them wait for fsync, and the kernel batches concurrent calls
 _GRACE_SECONDS = 10.0  # for calls in progress during a graceful shutdown
 _FAILED_GRACE_SECONDS = 1.0  # after a failure: long enough to notify health watchers and to send responses
-SERVICES = tuple(
-    file.services_by_name[name].full_name
-    for file, name in (
-        (federation_pb2.DESCRIPTOR, "FederationService"),
-        (status_pb2.DESCRIPTOR, "StatusService"),
-        (admin_pb2.DESCRIPTOR, "AdminService"),
-    )
+SERVICES = (
+    federation_pb2.DESCRIPTOR.services_by_name["FederationService"].full_name,
+    status_pb2.DESCRIPTOR.services_by_name["StatusService"].full_name,
+    admin_pb2.DESCRIPTOR.services_by_name["AdminService"].full_name,
 )
 IDENTITY_SERVICE = identity_pb2.DESCRIPTOR.services_by_name["IdentityService"].full_name  # only with the built-in CA
 log = structlog.get_logger()
@@ -197,11 +193,7 @@ async def _run(
         journal.close()
 
 
-async def _serve(
-    config: CoordinatorConfig,
-    service: CoordinatorService,
-    given: _RunOptions,
-) -> None:
+async def _serve(config: CoordinatorConfig, service: CoordinatorService, given: _RunOptions) -> None:
     trackers = trackers_of(config)
     gate = service.security.gate
     issuer = service.security.issuer

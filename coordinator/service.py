@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from math import isfinite
 
 import structlog
@@ -67,12 +68,12 @@ from raflora.coordinator.incoming.intake import Intake
 from raflora.coordinator.incoming.limits import check_adapter_size
 from raflora.coordinator.initialization import CoordinatorContext, check_base_model, check_spec
 from raflora.coordinator.manifest import Manifest, transfers_changes
-from raflora.coordinator.membership.invitations import Invitations
+from raflora.coordinator.membership.invitations import record_invited, watch_invited
 from raflora.coordinator.membership.loading import PendingJoins
 from raflora.coordinator.membership.preprocessing_check import PreprocessingDigests
 from raflora.coordinator.membership.rate_limit import RateLimiter
 from raflora.coordinator.membership.removal import Removal
-from raflora.coordinator.membership.revocation import Revocation
+from raflora.coordinator.membership.revocation import apply_revocations, watch_revocations
 from raflora.coordinator.membership.sessions import Sessions, conflict_of
 from raflora.coordinator.round_zero import initial_slice
 from raflora.coordinator.secure_aggregation.relay import MaskedRounds, MaskedTask
@@ -171,8 +172,6 @@ class CoordinatorService:
         self.intake = Intake(self.context, self.known_member, self.security.organisation_of)
         self.masked = MaskedRounds(self.context, self.known_member, self.intake.ledger.check_examples)
         self._publisher = Publisher(self.context, on_published, on_best)
-        self._revocation = Revocation(self.engine, self.security.gate)
-        self._invitations = Invitations(self.engine, self.security.registry, self.counters.loading)
         self.removal = Removal(self.engine, self.security, self._publisher.after_removal)
         self._rate_limiter = RateLimiter(config.limits.changes)
         self._commands = asyncio.TaskGroup()  # an error in any task is fatal, as in the engine
@@ -183,9 +182,9 @@ class CoordinatorService:
         """Run the engine until canceled, and initialize the federation if a spec file is set. Any error is fatal."""
         async with self._commands:
             self._commands.create_task(self.engine.run())
-            self._commands.create_task(self._revocation.watch())
+            self._commands.create_task(watch_revocations(self.engine, self.security.gate))
             if self.config.rounds.first_round_seconds:
-                self._commands.create_task(self._invitations.watch())
+                self._commands.create_task(watch_invited(self.engine, self.security.registry, self.counters.loading))
             self._commands.create_task(self._publisher.watch_best())
             self._commands.create_task(self._publisher.watch_attempts())
             await self.context.retry_while_storage_is_blocked("startup is not finished", self._start)
@@ -212,7 +211,8 @@ class CoordinatorService:
     async def _merge(self, command: Command) -> None:
         # Apply revocations first: a site revoked before the round closed is never aggregated, even in a fast round.
         what = f"round {command.number} is closed but not yet aggregated"
-        await self.context.retry_while_storage_is_blocked(what, self._revocation.apply)
+        revoke = partial(apply_revocations, self.engine, self.security.gate)
+        await self.context.retry_while_storage_is_blocked(what, revoke)
         await self._publisher.carry_out(command)
 
     # ------------------------------------------------------------ membership
@@ -224,9 +224,7 @@ class CoordinatorService:
         request = Join(client_id, enrol_key, profile)
         whose = f"client {client_id[:80]!r}"
         check_join(request)  # validate before the request can initialize the federation
-        self.intake.ledger.check_examples(
-            client_id, max(request.profile.num_examples, request.profile.num_eval_examples)
-        )
+        self.intake.ledger.check_examples(client_id, max(profile.num_examples, profile.num_eval_examples))
         check_digest(base_model_digest, whose)
         if self.context.manifest is None:
             check_adapter_size(self.config.limits, spec, self.config.adapter.global_rank, whose)
@@ -234,7 +232,8 @@ class CoordinatorService:
         check_base_model(self.context.known_manifest.base_model_digest, base_model_digest, whose)
         check_spec(self.context.known_manifest, spec, whose)
         request = replace(request, profile=self._with_checked_offer(client_id, profile))
-        await self._invitations.note()  # before this client can complete the first cohort
+        # Before this client can complete the first cohort.
+        await record_invited(self.engine, self.security.registry, self.counters.loading)
         known = self.engine.state.clients.get(client_id)
         is_change = known is not None and enrolled(self.engine.state, request) != known
         transition = await (self.change(request) if is_change else self.engine.submit(request))
@@ -394,9 +393,9 @@ class CoordinatorService:
         state = self.engine.state
         if state.open is None or len(state.open.assignments) < _LARGE_COHORT:
             return self.explanation(to_sites=True)
-        moment = state.open.number, state.attempt, state.phase, int(self.engine.now)
-        if self._cached_explanation is None or self._cached_explanation[0] != moment:
-            self._cached_explanation = moment, self.explanation(to_sites=True)
+        key = state.open.number, state.attempt, state.phase, int(self.engine.now)
+        if self._cached_explanation is None or self._cached_explanation[0] != key:
+            self._cached_explanation = key, self.explanation(to_sites=True)
         return self._cached_explanation[1]
 
     def _too_few_organizations(self) -> str:
@@ -436,11 +435,11 @@ class CoordinatorService:
             return PublishedSlice(await initial_slice(self.context, rank), rank, 0)
         if state.round == 0 and manifest.warm_start is None:
             raise NothingPublished("round 1 is not finished, so there is no trained adapter yet")
-        if best and state.best is None:
-            raise NoBestAdapter(explain_no_best(state))
         digest = state.adapter_digest
         number = state.adapter_round
-        if best and state.best is not None:
+        if best:
+            if state.best is None:
+                raise NoBestAdapter(explain_no_best(state))
             digest = state.best.adapter_digest
             number = state.best.round
         if round:

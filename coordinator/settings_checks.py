@@ -1,6 +1,7 @@
 """Checks that a federation's settings suit its aggregation method, secure aggregation and its stored manifest."""
 
 from raflora.common.errors import ConfigError
+from raflora.common.modes import Protection
 from raflora.common.secure_aggregation.roster import MIN_BATCHES, largest_roster
 from raflora.common.tasks import CUSTOM
 from raflora.common.text.durations import parse_duration
@@ -14,6 +15,26 @@ from raflora.coordinator.settings_rules import rules_of
 NO_PARTIAL_SUMS = "a private federation cannot have a time limit, because each of its sums reads all records"
 # For these settings, the manifest holds the initial value and the rules hold the current one.
 _MAY_CHANGE = {("rounds", "num_rounds"), ("rounds", "passes")}
+
+
+def check_settings(config: CoordinatorConfig) -> None:
+    """Run the checks on the settings that pydantic cannot do. Raises ConfigError."""
+    method = make_method(config.aggregation.options)
+    if method.service_refusal:
+        raise ConfigError(f"aggregation.method {method.name}: {method.service_refusal}; run it with raflora simulate")
+    check_download(config.adapter.download, config.aggregation.options)
+    check_momentum(config.aggregation.momentum, config.aggregation.options)
+    if config.adapter.core:
+        check_core(config.adapter.download, config.aggregation.options)
+    check_ranks(config)
+    if config.aggregation.protection is Protection.PRIVATE:
+        check_private(config)
+    if config.aggregation.masked:
+        try:
+            check_secure_aggregation(config)
+        except ConfigError as error:
+            raise ConfigError(f"{error}. To do without it, use `raflora init --no-secure-aggregation`") from None
+        check_time_limit(config)
 
 
 def check_download(download: str, method: MethodOptions) -> None:

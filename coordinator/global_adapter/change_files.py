@@ -9,7 +9,7 @@ from raflora.common.changes.replica import PatchLayout, ReplicaLayout, first_rep
 from raflora.common.changes.upload import expand_change
 from raflora.common.errors import CorruptStore, UnknownBlob
 from raflora.common.lora.adapter import Array
-from raflora.common.lora.codec import Layout, StoredAdapter
+from raflora.common.lora.codec import StoredAdapter
 from raflora.common.system.durable import named_failures
 from raflora.coordinator.federation.rounds import ReplicaRecord
 from raflora.coordinator.federation.step import Aggregate
@@ -23,7 +23,7 @@ log = structlog.get_logger()
 
 def write_update(manifest: Manifest, previous: Path, change: Path, rank: int, target: Path) -> None:
     """Write the ordinary update that a change of the global adapter `previous` stands for, to check its norms."""
-    start = StoredAdapter(previous, Layout(manifest.trained_spec, manifest.adapter.global_rank))
+    start = StoredAdapter(previous, manifest.global_layout)
     with named_failures(target), target.open("wb") as file:
         file.writelines(expand_change(change, manifest.update_layout(rank), start, manifest.scaling(rank)))
 

@@ -7,7 +7,7 @@ import numpy as np
 from raflora.common.errors import NotFinite, OutOfBounds, RafloraError
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import encoded_pieces
-from raflora.common.lora.head_statistics import HeadStatistics, label_impurity, site_impurity
+from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer, label_impurity, site_impurity
 from raflora.common.lora.ridge_head import with_ridge_head
 from raflora.common.lora.statistics_file import (
     StatisticsLayout,
@@ -53,18 +53,22 @@ def compute_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -
     masked = command.masked
     if masked and command.query:
         return _private_head(command, masked, manifest, blobs)
-    stored = StatisticsLayout(layout.layer, is_sum=True)
     total, impurities = _unmasked(masked, manifest, blobs) if masked else summed(_summands(command, layout, blobs))
     if command.statistics_digest:
-        content = blobs.verify(command.statistics_digest).read_bytes()
-        total += decode_statistics(content, stored, "the sum of the head statistics")
+        total += stored_sum(blobs, command.statistics_digest, layout.layer)
     if masked and not layout.sums_impurity:  # late joiners must not look like skew either
         impurities = label_impurity(total.counts)
     previous = read_global_adapter(blobs, manifest, command.previous_digest)
     adapter = solve_head(command, previous, (total, impurities), manifest)
-    statistics_digest = blobs.put(encode_statistics(total, stored))
+    statistics_digest = blobs.put(encode_statistics(total, StatisticsLayout(layout.layer, is_sum=True)))
     digests = blobs.put_pieces(encoded_pieces(adapter)), statistics_digest
     return publication(command, total, impurities, digests, manifest.recipe)
+
+
+def stored_sum(blobs: FileBlobs, digest: str, layer: OutputLayer) -> HeadStatistics:
+    """Read the running sum of the head statistics. Blocking."""
+    content = blobs.verify(digest).read_bytes()
+    return decode_statistics(content, StatisticsLayout(layer, is_sum=True), "the sum of the head statistics")
 
 
 def summed(statistics: Iterator[HeadStatistics]) -> tuple[HeadStatistics, float]:
@@ -131,9 +135,7 @@ def solve_head(
 
 def _restored_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -> PublishHead:
     """Compute the head again in an exchange that adds no statistics."""
-    layer = manifest.statistics_layout.layer
-    content = blobs.verify(command.statistics_digest).read_bytes()
-    total = decode_statistics(content, StatisticsLayout(layer, is_sum=True), "the sum of the head statistics")
+    total = stored_sum(blobs, command.statistics_digest, manifest.statistics_layout.layer)
     previous = read_global_adapter(blobs, manifest, command.previous_digest)
     adapter = solve_head(command, previous, (total, 0.0), manifest)
     return publication(command, total, 0.0, (blobs.put_pieces(encoded_pieces(adapter)), command.statistics_digest))

@@ -11,7 +11,7 @@ from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
-from math import sqrt
+from math import nan, sqrt
 from pathlib import Path
 
 import numpy as np
@@ -23,7 +23,6 @@ from raflora.common.errors import CorruptStore, NotFinite, RafloraError
 from raflora.common.lora.adapter import Adapter, Array
 from raflora.common.lora.codec import (
     MAX_MAGNITUDE,
-    Layout,
     extreme_of,
     is_within,
     name_of_lora_A,
@@ -104,12 +103,11 @@ def report_from_json(text: str) -> tuple[RoundReport, float]:
         raise CorruptStore(f"round report: {error}; a newer version wrote it, so run that version") from None
 
 
-def train_loss_of(record: RoundRecord) -> float | None:
-    """Return the clients' mean training loss, weighted by examples, or None if no loss was reported."""
+def train_loss_of(record: RoundRecord) -> float:
+    """Return the clients' mean training loss, weighted by examples, or NaN if no loss was reported."""
     reported = [c.update for c in record.contributions if "train_loss" in c.update.metrics]
     if not reported:
-        summed: float | None = json.loads(record.report_json).get("train_loss")
-        return summed
+        return float(json.loads(record.report_json).get("train_loss", nan))
     total = sum(update.covered_examples for update in reported)
     return sum(update.metrics["train_loss"] * update.covered_examples for update in reported) / total
 
@@ -207,7 +205,7 @@ def relative_change(previous: Path, adapter: Adapter, manifest: Manifest) -> flo
     """Return the root mean square by which a round changed the adapted layers' outputs, for inputs of unit variance."""
     rank = manifest.adapter.global_rank
     square = 0.0
-    layout = Layout(manifest.trained_spec, rank)
+    layout = manifest.global_layout
     for module in manifest.spec.modules:
         if manifest.trained_parts is TrainedParts.CORE:
             name = name_of_core(module.name)
@@ -274,7 +272,7 @@ def _store_adapter(modules: FinishedModules, tensors: dict[str, Array], manifest
     """Write the adapter while its jobs run, and return its digest."""
 
     def pieces() -> Iterator[bytes | memoryview]:
-        yield from adapter_pieces(Layout(manifest.trained_spec, manifest.adapter.global_rank), modules, tensors)
+        yield from adapter_pieces(manifest.global_layout, modules, tensors)
         reach("adapter.merged")
 
     digest = modules.store(pieces(), blobs)

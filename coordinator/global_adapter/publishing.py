@@ -107,14 +107,13 @@ class Publisher:
     async def _aggregate(self, command: Aggregate, until_exported: ExitStack) -> None:
         self._merging += 1
         reach("round.merging")
+        wait = self._context.retry_while_storage_is_blocked
         try:
             if isinstance(command, SumStatistics):
                 what = "head statistics are collected but the head is not yet published"
-                await self._context.retry_while_storage_is_blocked(what, lambda: self._publish_head(command))
+                await wait(what, lambda: self._publish_head(command))
             elif isinstance(command, SumReports):
-                await self._context.retry_while_storage_is_blocked(
-                    "an evaluation is not yet summed", lambda: self._publish_sums(command)
-                )
+                await wait("an evaluation is not yet summed", lambda: self._publish_sums(command))
             else:
                 await self._publish_round(command, until_exported)
         finally:

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from raflora.common.lora.adapter import Adapter
-from raflora.common.lora.codec import Layout, StoredAdapter
+from raflora.common.lora.codec import StoredAdapter
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.aggregation.momentum import Momentum, coefficient_of
 from raflora.coordinator.federation.step import Aggregate
@@ -28,5 +28,4 @@ def momentum_of(
 
 def stored_momentum(command: Aggregate, manifest: Manifest, blobs: FileBlobs) -> Momentum | None:
     """Return the round's momentum from the store. Blocking. Raises CorruptStore if the adapter changed on disk."""
-    layout = Layout(manifest.trained_spec, manifest.adapter.global_rank)
-    return momentum_of(command, manifest, lambda digest: StoredAdapter(blobs.verify(digest), layout))
+    return momentum_of(command, manifest, lambda digest: StoredAdapter(blobs.verify(digest), manifest.global_layout))

@@ -18,7 +18,7 @@ import structlog
 from raflora.common.changes.replica import first_replica
 from raflora.common.errors import CorruptStore, UnknownBlob
 from raflora.common.lora.adapter import Adapter, slice_adapter
-from raflora.common.lora.codec import Layout, WireDtype, encoded_pieces, read_module, read_tensor
+from raflora.common.lora.codec import WireDtype, encoded_pieces, read_module, read_tensor
 from raflora.common.lora.core_matrix import as_lora
 from raflora.common.lora.remainder import Precision, QuantizedAdapter, quantize_adapter
 from raflora.common.modes import TrainedParts
@@ -308,7 +308,7 @@ def _digest_in(making: asyncio.Task[BlobReference]) -> str:
 
 def read_global_adapter(blobs: BlobStore, manifest: Manifest, digest: str) -> Adapter:
     """Read the effective global adapter (scaling 1, float32). Raises CorruptStore if its bytes changed on disk."""
-    layout = Layout(manifest.trained_spec, manifest.adapter.global_rank)
+    layout = manifest.global_layout
     path = blobs.verify(digest)
     modules = {module.name: read_module(path, layout, module.name) for module in layout.spec.modules}
     return Adapter(modules, {tensor.name: read_tensor(path, layout, tensor.name) for tensor in layout.spec.tensors})

@@ -68,14 +68,11 @@ class Intake:
         context: CoordinatorContext,
         known_member: Callable[[str, str], Awaitable[Client]],
         organisation_of: Callable[[str], str] = str,  # without certificates, each client is its own organization
-        inspectors: Inspectors | None = None,
     ) -> None:
         limits = context.config.limits
         self._counts_facts = counts_facts(context.config)
         self.ledger = UploadLedger(limits, organisation_of, context.engine.state, context.engine.now)
-        self._inspectors = inspectors or Inspectors(
-            InspectionLimits(limits.inspection_seconds, limits.inspection_memory_bytes)
-        )
+        self._inspectors = Inspectors(InspectionLimits(limits.inspection_seconds, limits.inspection_memory_bytes))
         self._statistics = expected_statistics(context, self._inspectors)
         self._updates = expected_updates(context, self.ledger, self._inspectors)
         self._context = context
@@ -372,11 +369,9 @@ def _check_numbers(client_id: str, num_examples: int, metrics: Mapping[str, floa
     bad = [name for name, value in [*metrics.items(), ("training_seconds", seconds)] if not math.isfinite(value)]
     if bad:
         raise InvalidRequest(f"client {client_id!r}: {bad[0]} is not finite")
-    huge = next((name for name, value in metrics.items() if abs(value) > MAX_METRIC), None)
-    if huge is not None:
+    if huge := next((name for name, value in metrics.items() if abs(value) > MAX_METRIC), None):
         raise InvalidRequest(f"client {client_id!r}: {huge} is {metrics[huge]:g}; at most {MAX_METRIC:g} is accepted")
-    off = next((name for name in sorted(SHARES & metrics.keys()) if not 0.0 <= metrics[name] <= 1.0), None)
-    if off is not None:
+    if off := next((name for name in sorted(SHARES & metrics.keys()) if not 0.0 <= metrics[name] <= 1.0), None):
         raise InvalidRequest(f"client {client_id!r}: {off} is {metrics[off]:g}; expected a fraction from 0 to 1")
     if not 0.0 <= seconds <= MAX_TRAINING_SECONDS:
         raise InvalidRequest(

@@ -16,35 +16,28 @@ _CHECK_SECONDS = 1.0  # `raflora site add` writes to the registry without tellin
 log = structlog.get_logger()
 
 
-class Invitations:
-    """The source of the names that round 1 waits for: the registry or, without one, the workers that are loading."""
+async def record_invited(engine: Engine, registry: Registry | None, loading: PendingJoins) -> None:
+    """Record whom round 1 may still wait for: the token holders or, without a registry, the loading workers."""
+    state = engine.state
+    if state.rules is None or not state.rules.first_round_seconds or state.has_begun:
+        return
+    try:
+        names = await asyncio.to_thread(_invited, registry) if registry else loading.names()
+    except CorruptStore as error:  # one damaged entry must not keep the other sites from joining
+        log.debug("the invited sites are unknown", why=str(error))
+        return
+    if (listed := tuple(sorted(names))) != (state.invited.names if state.invited else ()):
+        await engine.submit(NoteInvited(listed))
 
-    def __init__(self, engine: Engine, registry: Registry | None, loading: PendingJoins) -> None:
-        self._engine = engine
-        self._registry = registry
-        self._loading = loading
 
-    async def note(self) -> None:
-        """Record the current token holders, if the first round may still wait for them."""
-        state = self._engine.state
-        if state.rules is None or not state.rules.first_round_seconds or state.has_begun:
-            return
+async def watch_invited(engine: Engine, registry: Registry | None, loading: PendingJoins) -> None:
+    """Follow the names until the first task is assigned."""
+    while not engine.state.has_begun and not engine.changes.is_over:
         try:
-            names = await asyncio.to_thread(_invited, self._registry) if self._registry else self._loading.names()
-        except CorruptStore as error:  # one damaged entry must not keep the other sites from joining
-            log.debug("the invited sites are unknown", why=str(error))
-            return
-        if (listed := tuple(sorted(names))) != (state.invited.names if state.invited else ()):
-            await self._engine.submit(NoteInvited(listed))
-
-    async def watch(self) -> None:
-        """Follow the names until the first task is assigned."""
-        while not self._engine.state.has_begun and not self._engine.changes.is_over:
-            try:
-                await self.note()
-            except (TooBusy, Unavailable) as error:
-                log.debug("the invited sites are not recorded yet", why=str(error))
-            await asyncio.sleep(_CHECK_SECONDS)
+            await record_invited(engine, registry, loading)
+        except (TooBusy, Unavailable) as error:
+            log.debug("the invited sites are not recorded yet", why=str(error))
+        await asyncio.sleep(_CHECK_SECONDS)
 
 
 def _invited(registry: Registry) -> list[str]:

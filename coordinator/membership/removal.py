@@ -9,7 +9,6 @@ import structlog
 from raflora.common.errors import UnknownClient
 from raflora.coordinator.engine import Engine
 from raflora.coordinator.federation.requests import Outcome, Withdraw
-from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.identity.security import Security
 
@@ -48,8 +47,8 @@ class Removal:
     async def preview(self, site: str) -> RemovalResult:
         """Return what `remove` would return, without changing anything. Raises UnknownClient for an unknown site."""
         state = self._engine.state
-        issuer = self._security.issuer
-        known = await asyncio.to_thread(issuer.registry.site, site) if issuer else None
+        registry = self._security.registry
+        known = await asyncio.to_thread(registry.site, site) if registry else None
         clients = tuple(name for name in sorted(state.clients) if self._security.organisation_of(name) == site)
         if not clients and known is None:
             sites = sorted({self._security.organisation_of(name) for name in state.clients})
@@ -86,9 +85,7 @@ def _remains(state: State, client_id: str) -> RetainedContributions:
 
 def _sent(state: State) -> frozenset[str]:
     """Return the IDs of the clients that have an update in the open round."""
-    if state.open is None or state.open.kind is not Kind.TRAIN:
-        return frozenset()
-    return frozenset(c.client_id for c in state.open.contributions)
+    return frozenset(c.client_id for c in (state.open_training.contributions if state.open_training else ()))
 
 
 def _number_of_open(state: State) -> int:

@@ -19,34 +19,29 @@ _CHECK_SECONDS = 1.0
 log = structlog.get_logger()
 
 
-class Revocation:
-    """A watcher that checks the members against the registry. Without a gate, no client is ever revoked."""
+async def watch_revocations(engine: Engine, gate: Gate | None) -> None:
+    """Apply revocations until canceled. A temporary failure is retried at the next check."""
+    while gate is not None:
+        await asyncio.sleep(_CHECK_SECONDS)
+        try:
+            await apply_revocations(engine, gate)
+        except (TooBusy, Unavailable) as error:
+            log.warning("revocations wait", why=str(error))
 
-    def __init__(self, engine: Engine, gate: Gate | None) -> None:
-        self._engine = engine
-        self._gate = gate
 
-    async def watch(self) -> None:
-        """Apply revocations until canceled. A temporary failure is retried at the next check."""
-        while self._gate is not None:
-            await asyncio.sleep(_CHECK_SECONDS)
-            try:
-                await self.apply()
-            except (TooBusy, Unavailable) as error:
-                log.warning("revocations wait", why=str(error))
+async def apply_revocations(engine: Engine, gate: Gate | None) -> None:
+    """Durably remove all revoked clients, so that the open round contains none of their updates.
 
-    async def apply(self) -> None:
-        """Durably remove all revoked clients, so that the open round contains none of their updates.
-
-        Raises TooBusy or Unavailable if the removal cannot be recorded now.
-        """
-        if self._gate is None:
-            return
-        present = tuple(_present(self._engine.state))
-        for client_id in await asyncio.to_thread(_revoked, self._gate, present):
-            transition = await self._engine.submit(Revoke(client_id, REVOKED))
-            if transition.outcome is Outcome.ACCEPTED:
-                log.warning("client revoked", client=client_id, why="its update is not part of the open round any more")
+    Without a gate, no client is ever revoked. Raises TooBusy or Unavailable if the removal cannot be recorded now.
+    """
+    if gate is None:
+        return
+    present = tuple(_present(engine.state))
+    # In a thread, because it checks one file per client.
+    for client_id in await asyncio.to_thread(lambda: [name for name in present if _is_revoked(gate, name)]):
+        transition = await engine.submit(Revoke(client_id, REVOKED))
+        if transition.outcome is Outcome.ACCEPTED:
+            log.warning("client revoked", client=client_id, why="its update is not part of the open round any more")
 
 
 def _present(state: State) -> Iterable[str]:
@@ -55,11 +50,6 @@ def _present(state: State) -> Iterable[str]:
     for client_id, client in state.clients.items():
         if client.membership in (Membership.ACTIVE, Membership.LOST) or client_id in parts:
             yield client_id
-
-
-def _revoked(gate: Gate, client_ids: Iterable[str]) -> list[str]:
-    # Runs in a thread, because it checks one file per client.
-    return [client_id for client_id in client_ids if _is_revoked(gate, client_id)]
 
 
 def _is_revoked(gate: Gate, client_id: str) -> bool:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from raflora.coordinator.aggregation.report import RoundReport
-from raflora.coordinator.federation.rounds import Kind, RoundRecord
+from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.manifest import Manifest
@@ -44,8 +44,7 @@ def missing_moment_warnings(record: RoundRecord, report: RoundReport) -> Iterato
 
 def overlap_warning(manifest: Manifest, state: State) -> str:
     """Return a warning if the next round's records would overlap the parts that the latest one used, or else ""."""
-    is_training = state.open is not None and state.open.kind is Kind.TRAIN
-    latest = state.open if is_training else state.history[-1] if state.history else None
+    latest = state.open_training or (state.history[-1] if state.history else None)
     has_blocks = state.training is not None and state.training.passes is not None
     if not manifest.uses_moments or (manifest.epoch_parts == 1 and not has_blocks) or latest is None:
         return ""

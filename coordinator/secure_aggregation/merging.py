@@ -2,7 +2,7 @@
 
 import structlog
 
-from raflora.common.lora.codec import Layout, StoredAdapter
+from raflora.common.lora.codec import StoredAdapter
 from raflora.common.modes import Protection
 from raflora.common.privacy.noise import total_variance
 from raflora.common.privacy.queries import gradient_size
@@ -41,7 +41,7 @@ def masked_merge(
             share=float(f"{mean.cut:.2g}"),
         )
     merge = RoundMerge(
-        previous=StoredAdapter(blobs.open(command.previous_digest), Layout(manifest.trained_spec, rank)),
+        previous=StoredAdapter(blobs.open(command.previous_digest), manifest.global_layout),
         inputs=mean,
         options=manifest.aggregation.options,
         levels=levels,

@@ -20,6 +20,7 @@ from raflora.common.secure_aggregation.roster import MaskedStep, Roster, room_fo
 from raflora.common.secure_aggregation.signatures import has_confirmed, signer_of
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.common.system.failpoints import reach
+from raflora.coordinator.aggregation.clipping import describe_ranks
 from raflora.coordinator.federation.requests import AbortRound, AnswerStep, Outcome, PublishSums, SubmitEvaluation
 from raflora.coordinator.federation.rounds import Kind, OpenRound, SecureSum
 from raflora.coordinator.federation.state import Client, State
@@ -148,11 +149,9 @@ class MaskedRounds:
         """Validate and store the keys that come with an evaluation, and then submit it."""
         client = await self._known_member(request.client_id, enrol_key)
         state = self._context.engine.state
-        opened = state.open
         digest = digest_of(content)
         with self._context.pinned(digest):
-            asked = Kind.EVALUATE, request.number, request.attempt
-            if opened is None or (opened.kind, opened.number, opened.attempt) != asked:
+            if (opened := state.open_as(Kind.EVALUATE, request.number, request.attempt)) is None:
                 return Outcome.STALE
             if opened.step is MaskedStep.WORK and state.takeable_by(client.client_id):
                 step = AnswerStep(
@@ -277,7 +276,7 @@ def _has_shared_noise(state: State, opened: OpenRound) -> bool:
 
 def too_few_organizations_warning(low: int, high: int, owners: int, fewest: int) -> str:
     """Return the warning for a rank partition, indices `low` up to `high`, that too few organizations can train."""
-    ranks = f"rank {high}" if high == low + 1 else f"ranks {low + 1}-{high}"
+    ranks = describe_ranks(low, high)
     whose = "one organization trains" if owners == 1 else f"{owners} organizations train"
     return (
         f"{ranks}: {whose} them, but secure aggregation needs at least {fewest}, so nothing is learned there; let "

@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 
-from raflora.common.lora.statistics_file import StatisticsLayout, decode_statistics
 from raflora.common.modes import Protection
 from raflora.common.privacy.scores import noised_metrics
 from raflora.common.reports.counts import ClassCounts, class_names, encode_counts
@@ -24,6 +23,7 @@ from raflora.coordinator.aggregation.secure_aggregation import wide_totals
 from raflora.coordinator.federation.requests import PublishSums
 from raflora.coordinator.federation.rounds import Evaluation, SecureSum
 from raflora.coordinator.federation.step import SumReports
+from raflora.coordinator.global_adapter.head_exchange import stored_sum
 from raflora.coordinator.incoming.class_counts import with_counts
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.secure_aggregation.merging import inputs_of
@@ -96,8 +96,7 @@ def _summary(
         )
         summary = replace(summary, test_class_counts=tuple(tested))
     if statistics_digest and layer is not None and task_spec(model.task).target is Target.CLASS:
-        content = context.blobs.verify(statistics_digest).read_bytes()
-        total = decode_statistics(content, StatisticsLayout(layer, is_sum=True), "the sum of the head statistics")
+        total = stored_sum(context.blobs, statistics_digest, layer)
         summary = replace(summary, class_counts=tuple(round(count) for count in total.counts.tolist()))
     check_summary(summary, num_classes)
     return summary

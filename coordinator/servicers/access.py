@@ -25,7 +25,7 @@ from raflora.common.reports.counts import MAX_COUNT_BYTES
 from raflora.common.transport.channel import MAX_MESSAGE_BYTES
 from raflora.coordinator.identity.caller import own_client_id, own_enrol_key, set_current_caller
 from raflora.coordinator.identity.gate import Gate
-from raflora.coordinator.servicers.interceptor import method_of
+from raflora.coordinator.servicers.interceptor import Context, Handler, method_of
 from raflora.v1 import federation_pb2 as pb
 
 MAX_REQUEST_BYTES = 64 << 10  # limit for every method that is not listed below
@@ -44,10 +44,8 @@ MAX_CALLS: Mapping[Role, int] = {
 }
 MAX_CALLS_WITHOUT_TLS = 10_000  # shared by all callers, since they cannot be identified without TLS
 _CHECK_SECONDS = 1.0  # interval between checks of the calls in progress
-_Handler: TypeAlias = Any  # grpc.RpcMethodHandler, which cannot be subscripted at runtime
-_Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 Parse: TypeAlias = Callable[[bytes], Any]
-_Read: TypeAlias = Callable[[_Context], Awaitable[Any]]  # reads the request that is passed to the method
+_Read: TypeAlias = Callable[[Context], Awaitable[Any]]  # reads the request that is passed to the method
 
 
 class CallLimiter:
@@ -111,9 +109,9 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):
 
     async def intercept_service(
         self,
-        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[_Handler]],
+        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Handler]],
         handler_call_details: grpc.HandlerCallDetails,
-    ) -> _Handler:
+    ) -> Handler:
         """See grpc.aio.ServerInterceptor."""
         handler = await continuation(handler_call_details)
         if handler is None:
@@ -123,7 +121,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):
         method = handler_call_details.method
         parse = handler.request_deserializer
 
-        async def read(context: _Context) -> Any:
+        async def read(context: Context) -> Any:
             stream = handler.request_streaming
             return messages_in(context, method, parse) if stream else await only_message(context, method, parse)
 
@@ -134,14 +132,14 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):
         return kind(guard(inner, method, read), None, handler.response_serializer)
 
     def _guard(self, inner: Any, method: str, read: _Read) -> Any:
-        async def guarded(_: object, context: _Context) -> Any:
+        async def guarded(_: object, context: Context) -> Any:
             async with self._admitted(context, method):
                 return await inner(await read(context), context)
 
         return guarded
 
     def _guard_stream(self, inner: Any, method: str, read: _Read) -> Any:
-        async def guarded(_: object, context: _Context) -> AsyncIterator[Any]:
+        async def guarded(_: object, context: Context) -> AsyncIterator[Any]:
             async with self._admitted(context, method):
                 async for response in inner(await read(context), context):
                     yield response
@@ -149,7 +147,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):
         return guarded
 
     @asynccontextmanager
-    async def _admitted(self, context: _Context, method: str) -> AsyncIterator[None]:
+    async def _admitted(self, context: Context, method: str) -> AsyncIterator[None]:
         if self._gate is None:
             with self._slots.one_for("callers without TLS", MAX_CALLS_WITHOUT_TLS):
                 yield
@@ -176,7 +174,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):
             self._calls.discard(call)
 
 
-async def only_message(context: _Context, method: str, parse: Parse) -> Any:
+async def only_message(context: Context, method: str, parse: Parse) -> Any:
     """Read the request of a unary call. Raises InvalidRequest if there is none, and the errors of `message_in`."""
     raw = await context.read()
     if raw is grpc.aio.EOF:
@@ -198,7 +196,7 @@ def message_in(raw: bytes, method: str, parse: Parse) -> Any:
         raise InvalidRequest(f"{len(raw)} bytes are not a valid request for this method: {error}") from None
 
 
-async def messages_in(context: _Context, method: str, parse: Parse) -> AsyncIterator[Any]:
+async def messages_in(context: Context, method: str, parse: Parse) -> AsyncIterator[Any]:
     """Yield the requests of a stream. Each is read on demand and released before waiting for the next.
 
     gRPC's own iterator keeps the last message, which adds up when a thousand senders stall.
@@ -223,7 +221,7 @@ def _bind_to_caller(request: Any) -> Any:
     return request
 
 
-def _peer_certificate(context: _Context) -> bytes:
+def _peer_certificate(context: Context) -> bytes:
     # The type stubs of auth_context are imprecise: it maps names to lists of bytes.
     shown: Any = context.auth_context().get("x509_pem_cert", [])
     if not shown:

@@ -3,9 +3,8 @@
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 from functools import wraps
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, TypeVar, cast
 
-import grpc.aio
 import structlog
 from google.protobuf.text_format import MessageToString
 
@@ -29,13 +28,13 @@ from raflora.coordinator.federation.requests import (
 from raflora.coordinator.federation.step import Transition
 from raflora.coordinator.federation.transitions.changes import retrain
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService
+from raflora.coordinator.servicers.interceptor import Context
 from raflora.coordinator.servicers.training_view import change_message, training_settings
 from raflora.coordinator.watching.participation import coverage_warning, record_with_passes
 from raflora.coordinator.watching.warnings import change_warning
 from raflora.v1 import admin_pb2 as pb
 from raflora.v1 import admin_pb2_grpc, status_pb2
 
-_Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 _Method = TypeVar("_Method", bound=Callable[..., Awaitable[Any]])
 log = structlog.get_logger()
 
@@ -44,7 +43,7 @@ def _recorded(method: _Method) -> _Method:
     """Record a call and its outcome in the action log, before it is answered."""
 
     @wraps(method)
-    async def recorded(self: "AdminServicer", request: Any, context: _Context) -> Any:
+    async def recorded(self: "AdminServicer", request: Any, context: Context) -> Any:
         outcome = "interrupted"
         try:
             response = await method(self, request, context)
@@ -69,39 +68,39 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
         self.actions = actions or ActionLog(service.config)
 
     @_recorded
-    async def Pause(self, request: pb.PauseRequest, context: _Context) -> pb.PauseResponse:
+    async def Pause(self, request: pb.PauseRequest, context: Context) -> pb.PauseResponse:
         """Stop opening new rounds."""
         return pb.PauseResponse(explanation=await self._execute(Pause()))
 
     @_recorded
-    async def Resume(self, request: pb.ResumeRequest, context: _Context) -> pb.ResumeResponse:
+    async def Resume(self, request: pb.ResumeRequest, context: Context) -> pb.ResumeResponse:
         """Resume opening rounds."""
         return pb.ResumeResponse(explanation=await self._execute(Resume()))
 
     @_recorded
-    async def CloseRound(self, request: pb.CloseRoundRequest, context: _Context) -> pb.CloseRoundResponse:
+    async def CloseRound(self, request: pb.CloseRoundRequest, context: Context) -> pb.CloseRoundResponse:
         """Close the round with the results received so far."""
         return pb.CloseRoundResponse(explanation=await self._execute(CloseRound(request.round)))
 
     @_recorded
-    async def AbortRound(self, request: pb.AbortRoundRequest, context: _Context) -> pb.AbortRoundResponse:
+    async def AbortRound(self, request: pb.AbortRoundRequest, context: Context) -> pb.AbortRoundResponse:
         """Discard the round's results."""
         return pb.AbortRoundResponse(explanation=await self._execute(AbortRound(request.round)))
 
     @_recorded
-    async def EvictClient(self, request: pb.EvictClientRequest, context: _Context) -> pb.EvictClientResponse:
+    async def EvictClient(self, request: pb.EvictClientRequest, context: Context) -> pb.EvictClientResponse:
         """Evict a client."""
         command = Evict(request.client_id, plain(request.reason, MAX_FAILURE_CHARS) or "no reason given")
         return pb.EvictClientResponse(explanation=await self._execute(command))
 
     @_recorded
-    async def SetClientRank(self, request: pb.SetClientRankRequest, context: _Context) -> pb.SetClientRankResponse:
+    async def SetClientRank(self, request: pb.SetClientRankRequest, context: Context) -> pb.SetClientRankResponse:
         """Set a client's rank."""
         command = SetRank(request.client_id, request.lora_rank)
         return pb.SetClientRankResponse(explanation=await self._execute(command))
 
     @_recorded
-    async def SetTraining(self, request: pb.SetTrainingRequest, context: _Context) -> pb.SetTrainingResponse:
+    async def SetTraining(self, request: pb.SetTrainingRequest, context: Context) -> pb.SetTrainingResponse:
         """Change training settings from the next round on."""
         service = self._service
         manifest = service.context.known_manifest
@@ -111,7 +110,7 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
         return pb.SetTrainingResponse(**self._after_change(transition), warning=warning)
 
     @_recorded
-    async def RollBack(self, request: pb.RollBackRequest, context: _Context) -> pb.RollBackResponse:
+    async def RollBack(self, request: pb.RollBackRequest, context: Context) -> pb.RollBackResponse:
         """Go on from the adapter of an earlier round."""
         transition = await roll_back(self._service.context, request.round)
         sites = privacy_record(transition.state, request.round).sites
@@ -123,7 +122,7 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
         return pb.RollBackResponse(**answer)
 
     @_recorded
-    async def RemoveSite(self, request: pb.RemoveSiteRequest, context: _Context) -> pb.RemoveSiteResponse:
+    async def RemoveSite(self, request: pb.RemoveSiteRequest, context: Context) -> pb.RemoveSiteResponse:
         """Remove a site permanently, or preview the removal."""
         removal = self._service.removal
         retraining = ""
@@ -141,10 +140,11 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
         )
 
     @_recorded
-    async def AuditSites(self, request: pb.AuditSitesRequest, context: _Context) -> pb.AuditSitesResponse:
+    async def AuditSites(self, request: pb.AuditSitesRequest, context: Context) -> pb.AuditSitesResponse:
         """Request a leakage test at all sites, or return its result."""
         explanation = await self._execute(RequestAudit(request.again))
         state = self._service.engine.state
+        manifest = self._service.context.known_manifest
         is_open = state.open is not None and bool(state.open.quantity)
         if state.wants_audit:
             explanation = "the sites will test the adapter once training has finished, or after `raflora pause`"
@@ -152,12 +152,10 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
             explanation = state.audits[-1].withheld
         return pb.AuditSitesResponse(
             explanation=explanation,
-            warning=coverage_warning(self._service.context.known_manifest, state),
+            warning=coverage_warning(manifest, state),
             is_pending=state.wants_audit or is_open,
             round=state.adapter_round,
-            privacy=status_pb2.PrivacyRecord(
-                **asdict(record_with_passes(state, self._service.context.known_manifest, state.adapter_round))
-            ),
+            privacy=status_pb2.PrivacyRecord(**asdict(record_with_passes(state, manifest, state.adapter_round))),
         )
 
     async def _retrain(self, request: pb.RemoveSiteRequest, clients: tuple[str, ...]) -> str:

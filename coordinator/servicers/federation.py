@@ -10,9 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from dataclasses import asdict, fields
 from functools import partial
-from typing import Any, TypeAlias
-
-import grpc.aio
+from typing import Any
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.reports.counts import class_names
@@ -48,15 +46,14 @@ from raflora.coordinator.servicers.federation_messages import (
     spec_of,
 )
 from raflora.coordinator.servicers.handshake import handshake_response
-from raflora.coordinator.servicers.streams import DownloadRequest, chunks_of_download, data_of
+from raflora.coordinator.servicers.interceptor import Context
+from raflora.coordinator.servicers.streams import chunks_of_download, data_of
 from raflora.coordinator.settings_rules import passes_of
 from raflora.coordinator.watching.held_rank import holder_warning
 from raflora.coordinator.watching.private_quality import size_warning
 from raflora.coordinator.watching.summary import result_warning
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc
-
-_Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 _LONGEST_HEARTBEAT_SECONDS = 10.0  # heartbeats carry the progress that people watch
 _MAX_DEVICE_CHARS = 200
@@ -71,7 +68,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         self._service = service
         self._downloads = 0  # downloads in progress
 
-    async def Handshake(self, request: pb.HandshakeRequest, context: _Context) -> pb.HandshakeResponse:
+    async def Handshake(self, request: pb.HandshakeRequest, context: Context) -> pb.HandshakeResponse:
         """Negotiate the protocol version and tell the worker which model to load."""
         loading = self._service.counters.loading
         now = self._service.engine.now
@@ -94,7 +91,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             response.max_passes = max(passes, config.rounds.max_passes or 0.0, (training and training.passes) or 0.0)
         return response
 
-    async def Join(self, request: pb.JoinRequest, context: _Context) -> pb.JoinResponse:
+    async def Join(self, request: pb.JoinRequest, context: Context) -> pb.JoinResponse:
         """Admit a client and grant it a rank."""
         with self._service.counters.loading.noting(request.client_id, self._service.engine.now):
             return await self._join(request)
@@ -148,7 +145,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             ],
         )
 
-    async def PollTask(self, request: pb.PollTaskRequest, context: _Context) -> pb.PollTaskResponse:
+    async def PollTask(self, request: pb.PollTaskRequest, context: Context) -> pb.PollTaskResponse:
         """Return the client's next task as soon as there is one (long poll)."""
         member = await self._service.known_member(request.client_id, request.enrol_key)
         check_release(member.profile.software_version)  # it may have joined before the coordinator's upgrade
@@ -178,7 +175,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             status_sentence="" if task is not None else self._service.explanation_to_sites(),
         )
 
-    async def Heartbeat(self, request: pb.HeartbeatRequest, context: _Context) -> pb.HeartbeatResponse:
+    async def Heartbeat(self, request: pb.HeartbeatRequest, context: Context) -> pb.HeartbeatResponse:
         """Record the client's progress and tell it whether to continue."""
         await self._service.known_member(request.client_id, request.enrol_key)
         self._service.sessions.hear(request.client_id, request.session, self._service.engine.now)
@@ -192,15 +189,15 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         directive = pb.LEASE_DIRECTIVE_CONTINUE if has_lease else pb.LEASE_DIRECTIVE_STOP
         return pb.HeartbeatResponse(directive=directive)
 
-    async def DownloadAdapter(self, request: pb.DownloadAdapterRequest, context: _Context) -> AsyncIterator[Any]:
+    async def DownloadAdapter(self, request: pb.DownloadAdapterRequest, context: Context) -> AsyncIterator[Any]:
         """Stream a rank slice from an offset, as Chunk objects (see streams.py)."""
         digest = await self._service.slice_path(request.client_id, request.enrol_key, request.digest)
         number_bytes = self._service.context.known_manifest.adapter.wire_dtype.number_bytes
-        wanted = DownloadRequest(await self._service.context.path_of(digest), request.offset, request.encodings)
+        path = await self._service.context.path_of(digest)
         timer = self._service.context.transfer_times.of(self._service.engine.state.open, request.client_id)
         self._downloads += 1
         try:
-            content = chunks_of_download(wanted, number_bytes, self._downloads)
+            content = chunks_of_download(path, request, number_bytes, self._downloads)
             with timer.phase("download"):
                 async with aclosing(one_ahead(content)) as chunks:
                     async for chunk in chunks:
@@ -211,13 +208,13 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         finally:
             self._downloads -= 1
 
-    async def LocateAdapter(self, request: pb.LocateAdapterRequest, context: _Context) -> pb.LocateAdapterResponse:
+    async def LocateAdapter(self, request: pb.LocateAdapterRequest, context: Context) -> pb.LocateAdapterResponse:
         """Return presigned URLs for a rank slice in the object store."""
         digest = await self._service.slice_path(request.client_id, request.enrol_key, request.digest)
         addresses, piece_bytes = await asyncio.to_thread(self._service.blobs.addresses, digest, request.offset)
         return pb.LocateAdapterResponse(addresses=addresses, piece_bytes=piece_bytes)
 
-    async def BeginUpload(self, request: pb.BeginUploadRequest, context: _Context) -> pb.BeginUploadResponse:
+    async def BeginUpload(self, request: pb.BeginUploadRequest, context: Context) -> pb.BeginUploadResponse:
         """Announce an upload and return the offset to resume from."""
         committed = await self._service.intake.begin_upload(
             request.client_id,
@@ -228,7 +225,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         reach("begin.answering")
         return pb.BeginUploadResponse(committed_bytes=committed, encodings=[pb.CONTENT_ENCODING_BYTE_PLANES])
 
-    async def UploadAdapter(self, request: AsyncIterator[Any], context: _Context) -> pb.UploadAdapterResponse:
+    async def UploadAdapter(self, request: AsyncIterator[Any], context: Context) -> pb.UploadAdapterResponse:
         """Receive Chunk objects (see streams.py). The call's metadata gives the digest and the offset."""
         metadata = _metadata_of(context)
         try:
@@ -243,7 +240,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         reach("upload.answering")
         return pb.UploadAdapterResponse(committed_bytes=committed)
 
-    async def CollectUpload(self, request: pb.CollectUploadRequest, context: _Context) -> pb.CollectUploadResponse:
+    async def CollectUpload(self, request: pb.CollectUploadRequest, context: Context) -> pb.CollectUploadResponse:
         """Read the pieces that the client has uploaded directly to the object store."""
         collected = await self._service.intake.collect(request.client_id, request.enrol_key, request.digest)
         self._service.counters.bytes_received += collected.read_bytes
@@ -251,12 +248,12 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             committed_bytes=collected.committed_bytes, addresses=collected.addresses, piece_bytes=collected.piece_bytes
         )
 
-    async def QueryUpload(self, request: pb.QueryUploadRequest, context: _Context) -> pb.QueryUploadResponse:
+    async def QueryUpload(self, request: pb.QueryUploadRequest, context: Context) -> pb.QueryUploadResponse:
         """Return how many bytes of an upload are durable."""
         committed = await self._service.intake.committed_bytes(request.client_id, request.enrol_key, request.digest)
         return pb.QueryUploadResponse(committed_bytes=committed)
 
-    async def SubmitUpdate(self, request: pb.SubmitUpdateRequest, context: _Context) -> pb.SubmitUpdateResponse:
+    async def SubmitUpdate(self, request: pb.SubmitUpdateRequest, context: Context) -> pb.SubmitUpdateResponse:
         """Commit an upload to the round."""
         update = Update(
             digest=request.blob.digest,
@@ -278,14 +275,14 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         reach("update.answering")
         return pb.SubmitUpdateResponse(outcome=f"SUBMIT_OUTCOME_{outcome.name}")
 
-    async def AnswerStep(self, request: pb.AnswerStepRequest, context: _Context) -> pb.AnswerStepResponse:
+    async def AnswerStep(self, request: pb.AnswerStepRequest, context: Context) -> pb.AnswerStepResponse:
         """Accept a client's answer to a step of secure aggregation."""
         outcome = await self._service.masked.answer(answer_of(request), request.enrol_key, request.content)
         reach("step.answering")
         return pb.AnswerStepResponse(outcome=f"SUBMIT_OUTCOME_{outcome.name}")
 
     async def SubmitEvaluation(
-        self, request: pb.SubmitEvaluationRequest, context: _Context
+        self, request: pb.SubmitEvaluationRequest, context: Context
     ) -> pb.SubmitEvaluationResponse:
         """Commit an evaluation."""
         if request.class_counts:
@@ -310,7 +307,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         reach("evaluation.answering")
         return pb.SubmitEvaluationResponse(outcome=f"SUBMIT_OUTCOME_{outcome.name}")
 
-    async def FailTask(self, request: pb.FailTaskRequest, context: _Context) -> pb.FailTaskResponse:
+    async def FailTask(self, request: pb.FailTaskRequest, context: Context) -> pb.FailTaskResponse:
         """Record that a task failed, and tell the client whether it will be retried."""
         reason = request.reason[:MAX_FAILURE_CHARS]
         message = request.message[:MAX_FAILURE_CHARS]
@@ -320,7 +317,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         reach("failure.answering")
         return pb.FailTaskResponse(will_retry=again)
 
-    async def ReportGain(self, request: pb.ReportGainRequest, context: _Context) -> pb.ReportGainResponse:
+    async def ReportGain(self, request: pb.ReportGainRequest, context: Context) -> pb.ReportGainResponse:
         """Record a site's gain over local-only training."""
         await self._service.known_member(request.client_id, request.enrol_key)
         gain = Gain(
@@ -335,9 +332,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         await self._service.change(ReportGain(request.client_id, gain))
         return pb.ReportGainResponse()
 
-    async def ReportRetention(
-        self, request: pb.ReportRetentionRequest, context: _Context
-    ) -> pb.ReportRetentionResponse:
+    async def ReportRetention(self, request: pb.ReportRetentionRequest, context: Context) -> pb.ReportRetentionResponse:
         """Record what the global adapter keeps of its base model."""
         await self._service.known_member(request.client_id, request.enrol_key)
         counts = request.retention
@@ -345,7 +340,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         await self._service.change(ReportRetention(request.client_id, counts.round, retention))
         return pb.ReportRetentionResponse()
 
-    async def Leave(self, request: pb.LeaveRequest, context: _Context) -> pb.LeaveResponse:
+    async def Leave(self, request: pb.LeaveRequest, context: Context) -> pb.LeaveResponse:
         """Record that a client is leaving. A client that gives a reason may never have joined."""
         await self._service.leave(request.client_id, request.enrol_key, request.reason)
         reach("leave.answering")
@@ -450,7 +445,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         )
 
 
-def _metadata_of(context: _Context) -> dict[str, str]:
+def _metadata_of(context: Context) -> dict[str, str]:
     """Return the call's metadata. Raises InvalidRequest for a repeated raflora key, whose value would be ambiguous."""
     metadata: dict[str, str] = {}
     for key, value in context.invocation_metadata() or ():

@@ -2,9 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, TypeAlias
 
-import grpc.aio
 import structlog
 
 from raflora.common.auth.certificates import Certificate
@@ -14,11 +12,11 @@ from raflora.coordinator.identity.caller import current_caller
 from raflora.coordinator.identity.issuer import Issuer
 from raflora.coordinator.log_throttle import LogThrottle
 from raflora.coordinator.membership.rate_limit import RateLimiter
+from raflora.coordinator.servicers.interceptor import Context
 from raflora.coordinator.syslog_forwarder import SECURITY
 from raflora.v1 import identity_pb2 as pb
 from raflora.v1 import identity_pb2_grpc
 
-_Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 log = structlog.get_logger()
 
 
@@ -32,7 +30,7 @@ class IdentityServicer(identity_pb2_grpc.IdentityServiceServicer):
         self._rate_limiter = RateLimiter()
         self._log_throttle = LogThrottle()
 
-    async def Enrol(self, request: pb.EnrolRequest, context: _Context) -> pb.EnrolResponse:
+    async def Enrol(self, request: pb.EnrolRequest, context: Context) -> pb.EnrolResponse:
         """Issue a worker's first certificate. This completes even on disconnect; a retry uses the same key."""
         certificate, client_id = await asyncio.to_thread(
             self._issuer.enrol, _caller(), request.signing_request, request.worker
@@ -45,7 +43,7 @@ class IdentityServicer(identity_pb2_grpc.IdentityServiceServicer):
             certificate=certificate, authority=self._issuer.authority.certificate, client_id=client_id
         )
 
-    async def Renew(self, request: pb.RenewRequest, context: _Context) -> pb.RenewResponse:
+    async def Renew(self, request: pb.RenewRequest, context: Context) -> pb.RenewResponse:
         """Issue a new certificate for the same key."""
         caller = _caller()
         who = str(caller.subject)

@@ -36,9 +36,9 @@ _OF_SITES = "/raflora.v1.FederationService/"
 _STORE_UNAVAILABLE = (
     "the federation's object store is unavailable or full; nothing is lost, and the operator has the details"
 )
-_Handler: TypeAlias = Any  # grpc.RpcMethodHandler, which cannot be subscripted at runtime
-_Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
-_Refuse: TypeAlias = Callable[[_Context, Exception | BaseExceptionGroup, str], Awaitable[None]]
+Handler: TypeAlias = Any  # grpc.RpcMethodHandler, which cannot be subscripted at runtime
+Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
+_Refuse: TypeAlias = Callable[[Context, Exception | BaseExceptionGroup, str], Awaitable[None]]
 
 
 _log_throttle = LogThrottle()
@@ -57,13 +57,13 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):
     ) -> None:
         self._end_with = end_with
         self._confirm = confirm
-        self._guarded: dict[str, _Handler] = {}  # cached by method, since every call uses the same handler
+        self._guarded: dict[str, Handler] = {}  # cached by method, since every call uses the same handler
 
     async def intercept_service(
         self,
-        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[_Handler]],
+        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Handler]],
         handler_call_details: grpc.HandlerCallDetails,
-    ) -> _Handler:
+    ) -> Handler:
         """See grpc.aio.ServerInterceptor."""
         known = self._guarded.get(handler_call_details.method)
         if known is not None:
@@ -79,7 +79,7 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):
         self._guarded[handler_call_details.method] = made
         return made
 
-    async def _refuse(self, context: _Context, error: Exception | BaseExceptionGroup, method: str) -> None:
+    async def _refuse(self, context: Context, error: Exception | BaseExceptionGroup, method: str) -> None:
         if isinstance(error, StorageFailed):
             self._end_with(error)
             error = Unavailable("the coordinator is stopping because its disk failed; try again later")
@@ -96,7 +96,7 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):
         await _abort(context, error, method)
 
 
-def method_of(handler: _Handler) -> tuple[Any, Any]:
+def method_of(handler: Handler) -> tuple[Any, Any]:
     """Return the factory for a handler of the same kind, and the method that this handler wraps."""
     match handler.request_streaming, handler.response_streaming:
         case False, False:
@@ -110,7 +110,7 @@ def method_of(handler: _Handler) -> tuple[Any, Any]:
 
 
 def _guard(inner: Any, method: str, refuse: _Refuse) -> Any:
-    async def guarded(request: Any, context: _Context) -> Any:
+    async def guarded(request: Any, context: Context) -> Any:
         try:
             return await inner(request, context)
         except (Exception, BaseExceptionGroup) as error:
@@ -120,7 +120,7 @@ def _guard(inner: Any, method: str, refuse: _Refuse) -> Any:
 
 
 def _guard_stream(inner: Any, method: str, refuse: _Refuse) -> Any:
-    async def guarded(request: Any, context: _Context) -> AsyncIterator[Any]:
+    async def guarded(request: Any, context: Context) -> AsyncIterator[Any]:
         try:
             async for response in inner(request, context):
                 yield response
@@ -130,7 +130,7 @@ def _guard_stream(inner: Any, method: str, refuse: _Refuse) -> Any:
     return guarded
 
 
-async def _abort(context: _Context, error: RafloraError, method: str) -> None:
+async def _abort(context: Context, error: RafloraError, method: str) -> None:
     metadata = [(REASON_KEY, error.reason)]
     refusals[error.reason] += 1
     if isinstance(error, WrongOffset):
@@ -157,7 +157,7 @@ def _log_rejection(error: RafloraError, method: str, who: str) -> None:
         log.info("refused", method=method, reason=error.reason, message=message, unsaid=suppressed)
 
 
-async def _abort_unknown(context: _Context, error: BaseException, method: str) -> None:
+async def _abort_unknown(context: Context, error: BaseException, method: str) -> None:
     if isinstance(error, (grpc.aio.AbortError, grpc.aio.UsageError)):
         raise error
     if isinstance(error, NotImplementedError):  # a method that the health library declares but does not implement

@@ -4,9 +4,6 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
 from dataclasses import asdict
-from typing import Any, TypeAlias
-
-import grpc.aio
 
 from raflora.common.errors import InvalidRequest, UnknownBlob
 from raflora.common.lora.codec import Layout
@@ -19,6 +16,7 @@ from raflora.coordinator.identity.caller import presented_subject
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
 from raflora.coordinator.round_zero import without_late_statistics
 from raflora.coordinator.service import CoordinatorService, PublishedSlice
+from raflora.coordinator.servicers.interceptor import Context
 from raflora.coordinator.servicers.reports_view import data_report
 from raflora.coordinator.servicers.status_view import SharedStatus, client_summary, initial_round, round_summary
 from raflora.coordinator.watching.participation import record_with_passes
@@ -30,7 +28,6 @@ _DEFAULT_PAGE = 20
 _MAX_EXPORTS = 1000  # remembered, so that the call that continues one is not recorded as another
 _WATCH_PAUSE_SECONDS = 0.5  # at most twice a second
 _WATCH_IDLE_SECONDS = 2.0  # refresh this often anyway, since progress within a round produces no event
-_Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 
 class StatusServicer(status_pb2_grpc.StatusServiceServicer):
@@ -42,12 +39,12 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         self._exports: deque[str] = deque(maxlen=_MAX_EXPORTS)  # each one's caller and digest
         self._status = SharedStatus(service)
 
-    async def GetStatus(self, request: pb.GetStatusRequest, context: _Context) -> pb.GetStatusResponse:
+    async def GetStatus(self, request: pb.GetStatusRequest, context: Context) -> pb.GetStatusResponse:
         """Return the federation's current status."""
         return pb.GetStatusResponse(status=self._status.newest())
 
     async def WatchStatus(
-        self, request: pb.WatchStatusRequest, context: _Context
+        self, request: pb.WatchStatusRequest, context: Context
     ) -> AsyncIterator[pb.WatchStatusResponse]:
         """Stream status updates until the federation finishes or the coordinator stops."""
         engine = self._service.engine
@@ -60,7 +57,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
             await asyncio.sleep(_WATCH_PAUSE_SECONDS)
             await engine.changes.wait(version, _WATCH_IDLE_SECONDS)
 
-    async def ListRounds(self, request: pb.ListRoundsRequest, context: _Context) -> pb.ListRoundsResponse:
+    async def ListRounds(self, request: pb.ListRoundsRequest, context: Context) -> pb.ListRoundsResponse:
         """List the finished rounds, oldest first."""
         state = self._service.engine.state
         size = _page_size(request.page_size)
@@ -69,7 +66,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         rounds = [round_summary(state, self._service.context.known_manifest, record) for record in records[:size]]
         return pb.ListRoundsResponse(rounds=rounds, more=len(records) > size, initial_round=initial)
 
-    async def ListClients(self, request: pb.ListClientsRequest, context: _Context) -> pb.ListClientsResponse:
+    async def ListClients(self, request: pb.ListClientsRequest, context: Context) -> pb.ListClientsResponse:
         """List every client that has ever joined, sorted by ID."""
         size = _page_size(request.page_size)
         known = self._service.engine.state.clients
@@ -77,13 +74,13 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         summaries = [client_summary(self._service, client) for client in clients[:size]]
         return pb.ListClientsResponse(clients=summaries, more=len(clients) > size)
 
-    async def GetDataReport(self, request: pb.GetDataReportRequest, context: _Context) -> pb.GetDataReportResponse:
+    async def GetDataReport(self, request: pb.GetDataReportRequest, context: Context) -> pb.GetDataReportResponse:
         """Describe the sites' data."""
         report = await asyncio.to_thread(data_report, self._service.engine.state, self._service.config)
         return pb.GetDataReportResponse(report=report)
 
     async def FetchAdapter(
-        self, request: pb.FetchAdapterRequest, context: _Context
+        self, request: pb.FetchAdapterRequest, context: Context
     ) -> AsyncIterator[pb.FetchAdapterResponse]:
         """Stream a published adapter truncated to a rank: first a header, then the bytes from the offset."""
         found = await self._service.published_slice(
@@ -133,9 +130,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
             preprocessing=None if used is None else federation_pb2.Preprocessing(**asdict(used)),
             preprocessing_differs=differs,
             protection=federation_pb2.Protection(**asdict(protection_of(manifest, state, found.round))),
-            privacy=pb.PrivacyRecord(
-                **asdict(record_with_passes(state, self._service.context.known_manifest, found.round))
-            ),
+            privacy=pb.PrivacyRecord(**asdict(record_with_passes(state, manifest, found.round))),
             chat_template=manifest.warm_start.chat_template if manifest.warm_start else "",
             temperature=temperature_of(manifest, state, found.round),
             skipped_rounds=sorted(set(range(1, found.round)) - state.lineage_of(found.round)),

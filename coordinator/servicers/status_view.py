@@ -332,7 +332,7 @@ def round_summary(state: State, manifest: Manifest, record: RoundRecord) -> pb.R
         phases=[pb.RoundPhase(name=name, seconds=seconds) for name, seconds in phases_of(record).items()],
         evaluation_seconds=max(0.0, (record.evaluated_at or 0.0) - record.published_at),
         learning_rate=manifest.learning_rate(record.number, num_rounds=record.num_rounds, training=record.training),
-        train_loss=nan if (loss := train_loss_of(record)) is None else loss,
+        train_loss=train_loss_of(record),
         certificate=pb.AggregationCertificate(**asdict(report.certificate)),
     )
     summary.MergeFrom(_evaluated(record))

@@ -1,9 +1,8 @@
 """Byte streams over gRPC, in chunks that bypass protobuf's copying."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Generator
+from collections.abc import AsyncGenerator, AsyncIterator, Generator
 from contextlib import closing
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -59,29 +58,22 @@ async def data_of(
         del data
 
 
-@dataclass(frozen=True)
-class DownloadRequest:
-    """A download request: the bytes of a file from an offset."""
-
-    path: Path
-    offset: int
-    encodings: "Collection[pb.ContentEncoding]"  # the encodings that the caller supports
-
-
-def chunks_of_download(wanted: DownloadRequest, number_bytes: int, num_downloads: int) -> Generator[Chunk]:
+def chunks_of_download(
+    path: Path, wanted: pb.DownloadAdapterRequest, number_bytes: int, num_downloads: int
+) -> Generator[Chunk]:
     """Yield a download's chunks, as byte planes of `number_bytes`-byte values if the caller supports them.
 
     Otherwise the chunks are raw, and larger when few downloads are running. Raises WrongOffset if the offset is past
     the end of the file, and UnknownBlob if the file no longer exists.
     """
     if pb.CONTENT_ENCODING_BYTE_PLANES in wanted.encodings:
-        return _as_planes(wanted, number_bytes)
+        return _as_planes(path, wanted.offset, number_bytes)
     piece_bytes = LARGE_CHUNK_BYTES if num_downloads <= FEW_DOWNLOADS else CHUNK_BYTES
-    return pieces_of(wanted.path, wanted.offset, read_chunk, piece_bytes)
+    return pieces_of(path, wanted.offset, read_chunk, piece_bytes)
 
 
-def _as_planes(wanted: DownloadRequest, number_bytes: int) -> Generator[Chunk]:
-    with closing(chunks_of(wanted.path, wanted.offset)) as content:
+def _as_planes(path: Path, offset: int, number_bytes: int) -> Generator[Chunk]:
+    with closing(chunks_of(path, offset)) as content:
         for data in content:
             planes = byte_planes.encode(data, number_bytes)
             yield Chunk(data) if planes is None else Chunk(planes, is_planes=True)

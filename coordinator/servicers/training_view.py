@@ -6,7 +6,6 @@ from itertools import pairwise
 
 from raflora.coordinator.adjustments import kept_rounds
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.scores import are_comparable
 from raflora.coordinator.federation.state import Phase, State
@@ -132,9 +131,8 @@ def _score_message(score: MainScore, client_id: str = "", findings: Iterable[str
 
 def _current_rate(state: State, manifest: Manifest) -> float:
     """Return the learning rate of the round that the status shows: the open one, the last one, or else the next."""
-    is_training = state.open is not None and state.open.kind is Kind.TRAIN
     is_trained = state.history and (state.phase is Phase.EVALUATING or state.has_finished)
-    shown = state.open if is_training else state.history[-1] if is_trained else None
+    shown = state.open_training or (state.history[-1] if is_trained else None)
     if shown is None:
         return training_settings(state, manifest).learning_rate
     return manifest.learning_rate(shown.number, num_rounds=shown.num_rounds, training=shown.training)

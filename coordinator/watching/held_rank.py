@@ -7,7 +7,6 @@ decide it for all larger ones.
 from dataclasses import dataclass
 
 from raflora.coordinator.federation.ranks import shared_rank
-from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.state import Client, State
 from raflora.coordinator.watching.participation_words import named_sites
 
@@ -73,6 +72,6 @@ def holder_warning(state: State, client_id: str) -> str:
 
 
 def _latest_ranks(state: State) -> dict[str, int]:
-    if state.open is not None and state.open.kind is Kind.TRAIN:
-        return {each.client_id: each.rank for each in state.open.assignments}
+    if opened := state.open_training:
+        return {each.client_id: each.rank for each in opened.assignments}
     return {each.client_id: each.rank for record in state.history[-1:] for each in record.contributions}

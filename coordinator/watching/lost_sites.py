@@ -23,7 +23,7 @@ def lost_site_advice(state: State, deadline_seconds: float) -> Answer | None:
     if opened is None:
         shortage = () if state.is_paused else tuple(_shortage(state))
         return Answer(_headline(state, lost), (_RESTART, *shortage), "raflora clients", True) if shortage else None
-    pending = [each for each in opened.assignments if each.client_id in lost and not (each.is_done or each.is_failed)]
+    pending = [each for each in opened.assignments if each.client_id in lost and each.is_outstanding]
     num_left = opened.tally.done + opened.tally.outstanding - len(pending)
     is_optional = opened.kind is not Kind.TRAIN and opened.step is MaskedStep.WORK
     lacks_quorum = not is_optional and num_left < needed(state.known_rules, opened)

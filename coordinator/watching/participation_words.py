@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence, Set
 
 from raflora.common.recipe.epoch_parts import count_parts
 from raflora.common.text.durations import approximate_duration
+from raflora.common.text.formatting import some_and_count
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.small_sites import skipped_in
 from raflora.coordinator.federation.state import Membership, State
@@ -15,7 +16,7 @@ from raflora.coordinator.watching.participation import (
     share_of_records,
 )
 
-_SHOWN = 3  # sites that a sentence names
+_SHOWN = 3  # sites that `some_and_count` names
 _TOLERATED_OVERRUN = 1.2  # the next rounds are shortened to make up for a small one
 
 
@@ -26,15 +27,15 @@ def absence_headline(state: State, sites: Sequence[Participation], number: int, 
     untrained = untrained if state.known_rules.fraction >= 1 else []  # a site may just not have been sampled
     unscored = missing_from_score(state, scored) if scored else []
     if untrained and untrained == unscored:
-        return f"Missing from the training and the score: {_listed(untrained)}."
+        return f"Missing from the training and the score: {some_and_count(untrained)}."
     parts = {"training": untrained, "score": unscored}
-    return " ".join(f"Missing from the {what}: {_listed(names)}." for what, names in parts.items() if names)
+    return " ".join(f"Missing from the {what}: {some_and_count(names)}." for what, names in parts.items() if names)
 
 
 def named_sites(state: State, sites: Set[str]) -> str:
     """Name the sites behind a figure, except those that have withdrawn."""
     names = sorted(name for name in sites if name and state.clients[name].membership is not Membership.WITHDRAWN)
-    return _listed(names + ["withdrawn sites"] * (len(names) < len(sites)))
+    return some_and_count(names + ["withdrawn sites"] * (len(names) < len(sites)))
 
 
 def gap_sentences(state: State, sites: Sequence[Participation], number: int) -> Iterator[str]:
@@ -44,11 +45,11 @@ def gap_sentences(state: State, sites: Sequence[Participation], number: int) -> 
         return
     if missed := missing_from_training(state, sites, number):
         worst_first = sorted(missed, key=lambda name: -missed[name])
-        counts = _listed([f"{name} ({missed[name]} of {rounds})" for name in worst_first])
+        counts = some_and_count([f"{name} ({missed[name]} of {rounds})" for name in worst_first])
         share = 100 * share_of_records(state, worst_first)
         yield f"Rounds missed by sites with {share:.0f} % of the records: {counts}."
     if partial := [f"{each.client_id} ({each.partial_updates} of {rounds})" for each in sites if each.partial_updates]:
-        yield f"Rounds in which a site ran out of time: {_listed(partial)}."
+        yield f"Rounds in which a site ran out of time: {some_and_count(partial)}."
 
 
 def passes_sentences(state: State, sites: Sequence[Participation], number: int) -> Iterator[str]:
@@ -84,7 +85,7 @@ def sample_sentences(state: State, scored: RoundRecord | None) -> Iterator[str]:
         if (client := state.clients.get(name)) and 0 < result.num_examples < client.profile.num_eval_examples
     ]
     if samples:
-        yield f"Scored on a sample of the test records: {_listed(samples)}. A site counts by its sample."
+        yield f"Scored on a sample of the test records: {some_and_count(samples)}. A site counts by its sample."
 
 
 def pace_sentences(pace: Pace, sites: Sequence[Participation]) -> Iterator[str]:
@@ -108,16 +109,16 @@ def round_warnings(state: State) -> Iterator[tuple[str, str]]:
     if absent and state.known_rules.fraction >= 1:
         share = 100 * share_of_records(state, absent)
         yield (
-            f"missing from a round: {_listed(absent)}",
-            f"round {record.number} has no update of {_listed(absent)}, with {share:.0f} % of the records; see "
+            f"missing from a round: {some_and_count(absent)}",
+            f"round {record.number} has no update of {some_and_count(absent)}, with {share:.0f} % of the records; see "
             "`raflora clients`, and for a slow site raise rounds.max_wait_seconds",
         )
     cuts = {each.client_id: cut for each in record.contributions if (cut := each.update.partial)}
     if cuts:
-        steps = _listed([f"{name} ({cut.steps} of {cut.planned_steps} steps)" for name, cut in cuts.items()])
+        steps = some_and_count([f"{name} ({cut.steps} of {cut.planned_steps} steps)" for name, cut in cuts.items()])
         remedy = "run `raflora set rounds.finish_in=off`" if state.finish_at else "raise rounds.max_wait_seconds"
         yield (
-            f"out of time: {_listed(list(cuts))}",
+            f"out of time: {some_and_count(list(cuts))}",
             f"round {record.number} has only a partial update of {steps}; to train on all records, {remedy}",
         )
 
@@ -128,8 +129,4 @@ def _passes(by_site: dict[str, float]) -> str:
     if len(set(figures.values())) == 1:
         return f"{next(iter(figures.values()))} at each site"
     *fewer, most = (f"{figure} at {name}" for name, figure in figures.items())
-    return f"{_listed(fewer)}, and {most}" if len(fewer) > _SHOWN else ", ".join([*fewer, most])
-
-
-def _listed(items: Sequence[str]) -> str:
-    return ", ".join(items[:_SHOWN]) + (f" and {len(items) - _SHOWN} more" if len(items) > _SHOWN else "")
+    return f"{some_and_count(fewer)}, and {most}" if len(fewer) > _SHOWN else ", ".join([*fewer, most])

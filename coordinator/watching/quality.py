@@ -157,7 +157,7 @@ def scoring_obstacle(state: State) -> str:
         return ""
     scorers = [site for site in sites if is_scorer(state, site)]
     others = [site for site in sites if site not in scorers]
-    num_organizations = len({site.profile.organisation or site.client_id for site in scorers})
+    num_organizations = len({site.organisation for site in scorers})
     needed = rules.min_organisations if rules.masks_updates and rules.sums_reports else 1
     if num_organizations >= max(1, needed) or not others:
         return ""

@@ -236,7 +236,7 @@ def _budget(state: State, config: CoordinatorConfig) -> Answer:
     words = warn_of_listed_words(
         task, is_masked=config.aggregation.protection.is_masked, num_sites=len(sites), num_budgets=len(claims)
     )
-    organizations = {each.profile.organisation or each.client_id for each in state.enrolled_to_train}
+    organizations = {each.organisation for each in state.enrolled_to_train}
     is_pair = 1 < len(organizations) < MIN_ORGANISATIONS and not config.aggregation.protection.is_masked
     warnings = tuple(filter(None, (words, repeating, ROUNDS_OF_TWO * is_pair)))
     if claim is None:

@@ -4,6 +4,7 @@ Only the metrics from `values_of_round` and `values_of_evaluation` are sent. Per
 """
 
 from collections.abc import Mapping
+from math import isnan
 
 from raflora.common.telemetry.trackers import Run, Trackers, check_installed
 from raflora.coordinator.config import CoordinatorConfig
@@ -49,7 +50,7 @@ def values_of_round(record: RoundRecord) -> dict[str, float]:
         "ranks/energy_lost": report.energy_lost,
     }
     reporting = sum("train_loss" in update.metrics for update in updates)
-    if reporting in (0, len(updates)) and (loss := train_loss_of(record)) is not None:
+    if reporting in (0, len(updates)) and not isnan(loss := train_loss_of(record)):
         values["round/train_loss"] = loss
     for partition in report.partitions:
         values[f"energy/{partition.low + 1}-{partition.high}"] = partition.energy_share

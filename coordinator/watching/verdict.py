@@ -172,7 +172,7 @@ def _fall(state: State, points: Sequence[_Point], rules: StoppingRules, lower: s
         return None
     course = _course(state, rules.metric, best, last)
     is_over = state.has_finished
-    if is_lasting and _train_loss(last) < _train_loss(best):
+    if is_lasting and train_loss_of(last.record) < train_loss_of(best.record):
         sentence = f"overfitting: {course}, while the training loss fell"
         return Verdict(Trend.OVERFITTING, sentence, _EXPORT if is_over else f"{_stop(state)}, and {_EXPORT}")
     return Verdict(Trend.UNSTABLE, f"unstable: {course}", _EXPORT if is_over else f"lower the rate with {lower}")
@@ -250,11 +250,6 @@ def _thresholds(best: _Point, rules: StoppingRules) -> tuple[float, float]:
     examples = max(1, counted_examples(best.record, rules))
     noise = 2 * sqrt(best.value * (1.0 - best.value) / examples) if is_share else 0.0
     return gain, max(_DROP * gain, noise)
-
-
-def _train_loss(point: _Point) -> float:
-    loss = train_loss_of(point.record)
-    return float("nan") if loss is None else loss
 
 
 def _course(state: State, metric: str, first: _Point, last: _Point) -> str:

@@ -4,7 +4,6 @@ A warning gets its advice where it arises, in its sentence or beside it. No code
 """
 
 import json
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -13,8 +12,9 @@ from itertools import zip_longest
 from raflora.common.modes import Protection
 from raflora.common.reports.data_summary import WITHHELD
 from raflora.common.reports.report import beats_baseline, class_coverage, deciding_metric, wilson
+from raflora.common.text.formatting import first_few
 from raflora.coordinator.adjustments import STEP_SETTINGS
-from raflora.coordinator.aggregation.clipping import Clipped, describe_change
+from raflora.coordinator.aggregation.clipping import Clipped, describe_change, describe_ranks
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.report import RankPartition, RoundReport
 from raflora.coordinator.config import CoordinatorConfig
@@ -103,9 +103,8 @@ def _unmeasured(state: State) -> Iterator[str]:
         if client.profile.measured is None and not client.rank_is_set and not client.profile.evaluates_only
     ]
     if names:
-        more = ", ..." if len(names) > _SHOWN else ""
         yield (
-            f"not measured: {', '.join(names[:_SHOWN])}{more}; ranks.policy hardware assigns the smallest level until "
+            f"not measured: {first_few(names, _SHOWN)}; ranks.policy hardware assigns the smallest level until "
             "the site runs `raflora probe` and restarts its worker"
         )
 
@@ -176,10 +175,9 @@ def coverage_warnings(state: State) -> tuple[HealthWarning, ...]:
     signs = []
     for (low, high), rounds in uncovered_rounds(state.history).items():
         if rounds >= UNCOVERED_ROUNDS and (names := _missing_owners(state, high)):
-            about = f"{_ranks(low, high)} were trained by nobody"
-            more = ", ..." if len(names) > _SHOWN else ""
-            owners = f"{', '.join(names[:_SHOWN])}{more}"
-            message = f"{_ranks(low, high)} were not trained by any client for {rounds} rounds: {owners}"
+            about = f"{describe_ranks(low, high)} were trained by nobody"
+            owners = first_few(names, _SHOWN)
+            message = f"{describe_ranks(low, high)} were not trained by any client for {rounds} rounds: {owners}"
             signs.append(HealthWarning(about, message, _UNTRAINED_RANKS))
     return tuple(signs)
 
@@ -245,15 +243,16 @@ def is_diverging(norms: Sequence[float], losses: Sequence[float]) -> bool:
 
 def _halves(losses: Sequence[float]) -> tuple[float, float]:
     """Return the mean loss of the first and of the second half of the last SPAN rounds."""
-    last = losses[-SPAN:]
-    return _mean(last[: SPAN // 2]), _mean(last[SPAN // 2 :])
+    first = losses[-SPAN:][: SPAN // 2]
+    second = losses[-SPAN:][SPAN // 2 :]
+    return sum(first) / len(first), sum(second) / len(second)
 
 
 def _divergence(history: Sequence[RoundRecord], options: MethodOptions) -> Iterator[HealthWarning]:
     # Parse only the rounds that the check needs, since the history can be long.
     seen = history[-2 * SPAN :]
     norms = [_report(record).norm for record in seen]
-    losses = [_train_loss(record) for record in seen]
+    losses = [train_loss_of(record) for record in seen]  # a comparison with NaN is false
     if not is_diverging(norms, losses):
         return
     first = history[-1 - SPAN]
@@ -286,10 +285,10 @@ def _lone_owner(history: Sequence[RoundRecord], options: MethodOptions) -> Itera
     low = lone[0].low
     high = lone[-1].high
     yield HealthWarning(
-        f"one client alone trains {_ranks(low, high)}",
-        f"{_ranks(low, high)} had at most one client in each of the last {UNCOVERED_ROUNDS} rounds, "
-        f"so its noise is not averaged "
-        f"out: let more clients of rank {high} take part, or start the next federation with {_WEIGHT_FLOOR}",
+        f"one client alone trains {describe_ranks(low, high)}",
+        f"{describe_ranks(low, high)} had at most one client in each of the last {UNCOVERED_ROUNDS} rounds, so its "
+        f"noise is not averaged out: let more clients of rank {high} take part, or start the next federation with "
+        f"{_WEIGHT_FLOOR}",
     )
 
 
@@ -303,8 +302,7 @@ def _clipped(history: Sequence[RoundRecord]) -> Iterator[HealthWarning]:
         yield HealthWarning(
             about,
             f"{about} in round {number}: {describe_change(part.words, part.times)}; "
-            f"look at that site's data, optimizer "
-            "and machine, or remove the site",
+            "look at that site's data, optimizer and machine, or remove the site",
         )
     if len(newest) > _SHOWN:
         about = "updates of many sites were clipped"
@@ -353,22 +351,8 @@ def _rounds_with_at_most(owners: int, partition: RankPartition, history: Sequenc
     return rounds
 
 
-def _ranks(low: int, high: int) -> str:
-    return f"ranks {low + 1}-{high}" if high > low + 1 else f"rank {high}"
-
-
 def _report(record: RoundRecord) -> RoundReport:
     return report_from_json(record.report_json)[0]
-
-
-def _train_loss(record: RoundRecord) -> float:
-    """Return the round's training loss, or NaN if none was reported, so that comparisons are false."""
-    loss = train_loss_of(record)
-    return math.nan if loss is None else loss
-
-
-def _mean(values: Sequence[float]) -> float:
-    return sum(values) / len(values)
 
 
 def _accuracy_shortfall(state: State, record: RoundRecord) -> str:

@@ -17,7 +17,7 @@ from raflora.common.settings import load_settings
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.identity.registry import Registry
 from raflora.coordinator.identity.security import security_of
-from raflora.coordinator.initialization import check_settings
+from raflora.coordinator.settings_checks import check_settings
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.object_store.owner import Owner, claim_state_folder
 

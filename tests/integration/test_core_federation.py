@@ -28,7 +28,7 @@ from raflora.common.lora.adapter import CORE, Adapter, initial_adapter
 from raflora.common.lora.codec import Layout, decode, encode
 from raflora.common.lora.core_matrix import core_spec, initial_cores, name_of_core
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.initialization import check_settings
+from raflora.coordinator.settings_checks import check_settings
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.v1 import federation_pb2 as pb

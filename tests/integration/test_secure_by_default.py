@@ -21,7 +21,7 @@ from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.initialization import check_settings
+from raflora.coordinator.settings_checks import check_settings
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig

@@ -4,6 +4,7 @@ import asyncio
 import json
 from collections import Counter
 from functools import partial
+from math import isnan
 from pathlib import Path
 from threading import Event
 
@@ -99,7 +100,7 @@ async def test_the_coordinator_cannot_tell_which_site_has_only_small_classes_or_
     statuses = {result.counts_status for *_, result in record.evaluations}
     assert (len(record.evaluations), statuses) == (3, {"not_summed" if strict == names else "summed"})
     assert ("every site has a class below" in record.withheld) == (strict == names)
-    assert train_loss_of(record) is None, "one dropout would have left two sites in it"
+    assert isnan(train_loss_of(record)), "one dropout would have left two sites in it"
     async with (
         serving(config) as address,
         at_work(tmp_path, address, {"bob": OWN}, names=["bob"], trainer=COMMAND) as sites,

@@ -33,7 +33,7 @@ from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import METHODS, make_method
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.initialization import check_settings
+from raflora.coordinator.settings_checks import check_settings
 
 pytestmark = pytest.mark.search
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raflora.common.transport.chunk_message import Chunk, chunk_in, message_of, read_chunk
 from raflora.common.transport.transfer import CHUNK_BYTES
-from raflora.coordinator.servicers.streams import DownloadRequest, chunks_of_download, upload_chunk_of
+from raflora.coordinator.servicers.streams import chunks_of_download, upload_chunk_of
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.agent.transport.wire_messages import download_chunk_of
 
@@ -107,11 +107,10 @@ def test_chunks_are_larger_with_few_downloads_except_for_byte_planes(
     content = b"\x00\x00\x80\x3f" * 1_200_000
     path.write_bytes(content)
     offset = 4 << 18
-    plain = list(chunks_of_download(DownloadRequest(path, offset, []), 4, num_downloads))
+    plain = list(chunks_of_download(path, pb.DownloadAdapterRequest(offset=offset), 4, num_downloads))
     assert b"".join(chunk.plain() for chunk in plain) == content[offset:]
     assert max(map(len, plain)) == most
-    planes = list(
-        chunks_of_download(DownloadRequest(path, offset, [pb.CONTENT_ENCODING_BYTE_PLANES]), 4, num_downloads)
-    )
+    wanted = pb.DownloadAdapterRequest(offset=offset, encodings=[pb.CONTENT_ENCODING_BYTE_PLANES])
+    planes = list(chunks_of_download(path, wanted, 4, num_downloads))
     assert b"".join(chunk.plain() for chunk in planes) == content[offset:]
     assert all(chunk.is_planes and len(chunk.plain()) <= CHUNK_BYTES for chunk in planes)

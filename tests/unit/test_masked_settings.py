@@ -13,8 +13,8 @@ from raflora.common.errors import ConfigError
 from raflora.common.secure_aggregation.quantization import limit_of
 from raflora.common.secure_aggregation.roster import Attempt
 from raflora.common.system.digests import Checksum
-from raflora.coordinator.initialization import check_settings
 from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.settings_checks import check_settings
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.secure_aggregation import record
 from raflora.worker.agent.secure_aggregation.record import RecordDamaged

@@ -17,8 +17,8 @@ from raflora.coordinator.federation.events import AdapterPublished
 from raflora.coordinator.federation.rounds import Update
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.global_adapter.server_momentum import momentum_of
-from raflora.coordinator.initialization import check_settings
 from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.settings_checks import check_settings
 from raflora.simulation.engine.run import execute_run
 from raflora.simulation.schedule import check_arms
 
