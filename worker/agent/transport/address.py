@@ -1,32 +1,8 @@
-"""The addresses of a federation's coordinators, and the TLS settings for connecting to them."""
-
-from collections import deque
+"""The TLS settings for connecting to a federation's coordinators."""
 
 from raflora.common.errors import ConfigError
-from raflora.common.transport.channel import FAILOVER_KEEPALIVE, Keepalive, Tls, addresses_of, is_loopback
+from raflora.common.transport.channel import Tls, is_loopback
 from raflora.worker.config import CoordinatorAddress
-
-
-class Addresses:
-    """The HOST:PORT of each coordinator. One is used until it becomes unreachable, then the next."""
-
-    def __init__(self, text: str) -> None:
-        self._all = deque(addresses_of(text))
-        self.keepalive = FAILOVER_KEEPALIVE if self.has_others else Keepalive()
-
-    @property
-    def current(self) -> str:
-        """The address in use."""
-        return self._all[0]
-
-    @property
-    def has_others(self) -> bool:
-        """Whether there is another coordinator to fail over to."""
-        return len(self._all) > 1
-
-    def go_on(self) -> None:
-        """Switch to the next address."""
-        self._all.rotate(-1)
 
 
 def tls_of(where: CoordinatorAddress) -> Tls | None:

@@ -6,7 +6,8 @@ stream. The helpers at the end split an upload into chunks and write them to a s
 
 import asyncio
 import secrets
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Coroutine, Generator, Mapping
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Coroutine, Generator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import asdict, dataclass, field
 from functools import partial
@@ -18,7 +19,8 @@ import grpc.aio
 
 from raflora.common.errors import CorruptTransfer, ProxyFailed, RafloraError, Unavailable
 from raflora.common.reports.retention import Retention
-from raflora.common.transport import byte_planes
+from raflora.common.telemetry.metric_names import FURTHER_GAIN_FIGURES
+from raflora.common.transport import byte_planes, channel
 from raflora.common.transport.byte_planes import BadPlanes
 from raflora.common.transport.channel import REASON_KEY, Keepalive, Pem, Tls, client_channel, proxy_for
 from raflora.common.transport.chunk_message import Chunk, message_of, read_chunk
@@ -42,10 +44,11 @@ from raflora.worker.agent.messages import (
     PollResult,
     Progress,
     Task,
+    TaskKind,
     Update,
 )
 from raflora.worker.agent.transport import wire_messages as wire
-from raflora.worker.agent.transport.address import Addresses, tls_of
+from raflora.worker.agent.transport.address import tls_of
 from raflora.worker.config import CoordinatorAddress
 
 POLL_SECONDS = 45.0  # the longest poll that a coordinator allows
@@ -75,9 +78,10 @@ class Credentials:
 class _Connection:
     """A gRPC channel with the certificates that were current when it was opened, and a count of its active calls."""
 
-    def __init__(self, address: str, tls: Tls | Pem | None, keepalive: Keepalive) -> None:
+    def __init__(self, addresses: Sequence[str], tls: Tls | Pem | None) -> None:
         self.tls = tls.read() if isinstance(tls, Tls) else tls
-        self.channel = client_channel(address, self.tls, keepalive)
+        keepalive = channel.FAILOVER_KEEPALIVE if len(addresses) > 1 else Keepalive()
+        self.channel = client_channel(addresses[0], self.tls, keepalive)
         self.federation = rpc.FederationServiceStub(self.channel)
         # The two chunk streams, equivalent to the stub's but with serializers that avoid protobuf's copies.
         self.upload_adapter = self.channel.stream_unary(
@@ -103,7 +107,8 @@ class CoordinatorClient:
     """
 
     def __init__(self, where: CoordinatorAddress, who: Credentials, *, join_token: Pem | None = None) -> None:
-        self._addresses = Addresses(where.address)
+        self.client_id = who.client_id
+        self._addresses = deque(channel.addresses_of(where.address))  # the first is used until it becomes unreachable
         self._software_version = who.software_version
         self._me = {"client_id": who.client_id, "enrol_key": who.enrol_key}
         self._session = who.session
@@ -112,17 +117,12 @@ class CoordinatorClient:
         self._number_bytes = 0  # bytes per value if uploads use byte planes; 0: chunks are sent uncompressed
         self._wire_dtype = ""
         self._tls = join_token or tls_of(where)
-        self._connection = _Connection(self.address, self._tls, self._addresses.keepalive)
+        self._connection = _Connection(self._addresses, self._tls)
 
     @property
     def address(self) -> str:
         """The address of the coordinator in use."""
-        return self._addresses.current
-
-    @property
-    def client_id(self) -> str:
-        """This worker's client id."""
-        return self._me["client_id"]
+        return self._addresses[0]
 
     @property
     def tls_credentials(self) -> Pem | None:
@@ -139,7 +139,7 @@ class CoordinatorClient:
         Raises ConfigError, and keeps the old channel, if the files cannot be read.
         """
         before = self._connection
-        self._connection = _Connection(self.address, self._tls, self._addresses.keepalive)
+        self._connection = _Connection(self._addresses, self._tls)
         before.is_replaced = True
         if not before.calls:
             await before.channel.close()
@@ -165,7 +165,7 @@ class CoordinatorClient:
             protocol_min=PROTOCOL_OLDEST,
             protocol_max=PROTOCOL,
             software_version=self._software_version,
-            client_id=self._me["client_id"] if is_joining else "",
+            client_id=self.client_id if is_joining else "",
             has_adapter_muon=True,
         )
         answer = await self._answer(self._connection.federation.Handshake(request, timeout=self._rpc_seconds))
@@ -257,7 +257,7 @@ class CoordinatorClient:
         CorruptTransfer if the whole blob must be sent again.
         """
         metadata = (
-            ("raflora-client-id", self._me["client_id"]),
+            ("raflora-client-id", self.client_id),
             ("raflora-enrol-key", self._me["enrol_key"]),
             ("raflora-digest", blob.digest),
             ("raflora-offset", str(offset)),
@@ -294,9 +294,15 @@ class CoordinatorClient:
 
     async def answer_step(self, task: Task, asked: MaskedTask, content: bytes) -> Outcome:
         """Answer a secure aggregation step. The call is idempotent."""
-        request = wire.answer_to(task, asked, content)
-        request.client_id = self._me["client_id"]
-        request.enrol_key = self._me["enrol_key"]
+        request = pb.AnswerStepRequest(
+            **self._me,
+            lease_token=task.lease_token,
+            round=task.round,
+            attempt=task.attempt,
+            step=f"MASKED_STEP_{asked.step.name}",
+            content=content,
+            of_evaluation=task.kind is TaskKind.EVALUATE,
+        )
         answer = await self._answer(self._connection.federation.AnswerStep(request, timeout=self._rpc_seconds))
         return wire.outcome_of(answer.outcome)
 
@@ -332,9 +338,16 @@ class CoordinatorClient:
 
     async def report_gain(self, shares: Mapping[str, float], kept: str, metric_name: str = "") -> None:
         """Report this site's gain over local-only training."""
-        request = wire.gain_request(shares, kept, metric_name)
-        request.client_id = self._me["client_id"]
-        request.enrol_key = self._me["enrol_key"]
+        request = pb.ReportGainRequest(
+            **self._me,
+            metric_name=metric_name,
+            alone=shares["alone"],
+            together=shares["together"],
+            home=shares["home"],
+            give_or_take=shares["give_or_take"],
+            kept=kept,
+            further={name: shares[name] for name in FURTHER_GAIN_FIGURES if name in shares},
+        )
         await self._answer(self._connection.federation.ReportGain(request, timeout=self._rpc_seconds))
 
     async def report_retention(self, round_number: int, retention: Retention) -> None:
@@ -362,8 +375,8 @@ class CoordinatorClient:
             yield line
         except grpc.aio.AioRpcError as error:
             translated = await self._translate(error, line)
-            if isinstance(translated, Unavailable) and self._addresses.has_others and line is self._connection:
-                self._addresses.go_on()
+            if isinstance(translated, Unavailable) and len(self._addresses) > 1 and line is self._connection:
+                self._addresses.rotate(-1)
                 await self.reconnect()
             raise translated from None
         finally:

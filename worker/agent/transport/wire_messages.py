@@ -11,7 +11,6 @@ from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import Query, SumRequest
 from raflora.common.secure_aggregation.roster import MaskedStep
-from raflora.common.telemetry.metric_names import FURTHER_GAIN_FIGURES
 from raflora.common.text.formatting import plain
 from raflora.common.transport.chunk_message import parse_chunk
 from raflora.v1 import federation_pb2 as pb
@@ -154,31 +153,6 @@ def _masked(task: pb.MaskedTask) -> MaskedTask:
         raise InvalidRequest(f"secure aggregation: step {task.step} is unknown to this version")
     members = tuple(_read(MaskedMember, member) for member in task.members)
     return _read(MaskedTask, task, step=_STEPS[task.step], members=members)
-
-
-def answer_to(task: Task, asked: MaskedTask, content: bytes) -> pb.AnswerStepRequest:
-    """Build the answer to a secure aggregation step. The caller adds the client's identity."""
-    return pb.AnswerStepRequest(
-        lease_token=task.lease_token,
-        round=task.round,
-        attempt=task.attempt,
-        step=f"MASKED_STEP_{asked.step.name}",
-        content=content,
-        of_evaluation=task.kind is TaskKind.EVALUATE,
-    )
-
-
-def gain_request(shares: Mapping[str, float], kept: str, metric_name: str = "") -> pb.ReportGainRequest:
-    """Build a gain report. The caller adds the client's identity."""
-    return pb.ReportGainRequest(
-        metric_name=metric_name,
-        alone=shares["alone"],
-        together=shares["together"],
-        home=shares["home"],
-        give_or_take=shares["give_or_take"],
-        kept=kept,
-        further={name: shares[name] for name in FURTHER_GAIN_FIGURES if name in shares},
-    )
 
 
 def _blob_of(reference: pb.BlobReference) -> Blob:
