@@ -23,7 +23,7 @@ from raflora.common.errors import BadJoinToken, NotAuthenticated, Revoked, Unava
 from raflora.common.transport.channel import Pem, Tls
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.agent.auth.certificates import certificate_in, identity_in
-from raflora.worker.agent.enrollment import Admission, CertificateWatcher, Renewal, maintainer_of
+from raflora.worker.agent.enrollment import Admission, Maintainer, maintainer_of
 from raflora.worker.agent.messages import Blob
 from raflora.worker.agent.run import work
 from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
@@ -45,10 +45,10 @@ async def address(tmp_path: Path, identities: Identities) -> AsyncIterator[str]:
 # --- renewal
 
 
-def renewal(admission: Admission, config: WorkerConfig, clock: Clock) -> tuple[Renewal, CoordinatorClient]:
+def renewal(admission: Admission, config: WorkerConfig, clock: Clock) -> tuple[Maintainer, CoordinatorClient]:
     client = client_of(admission)
     keeper = maintainer_of(admission, client, Retrier(config.state_dir, clock), clock)
-    assert isinstance(keeper, Renewal)
+    assert keeper is not None
     return keeper, client
 
 
@@ -72,7 +72,7 @@ async def test_a_certificate_is_renewed_with_the_same_key_when_a_third_is_left(t
         stepped.before_sleep = stop_when_renewed
         keeper, client = renewal(admission, config, stepped.clock)
         with pytest.raises(Killed):
-            await keeper.keep()
+            await keeper()
         renewed = certificate_in(folder)
         assert (renewed.key_digest, renewed.subject) == (first.key_digest, first.subject)
         assert renewed.not_after > first.not_after + 19 * DAY
@@ -95,7 +95,7 @@ async def test_renewal_is_retried_until_expiry_and_the_error_names_the_command_t
         capture_logs() as logs,
         pytest.raises(NotAuthenticated, match=r"expired on .*`raflora site add clinic-a --again --folder FOLDER`"),
     ):
-        await keeper.keep()
+        await keeper()
     await client.close()
     assert [line["event"] for line in logs].count("the certificate is not renewed yet; trying again") >= 3
     assert stepped.pauses == sorted(stepped.pauses)  # each pause is longer
@@ -232,9 +232,9 @@ async def test_certificate_files_of_the_sites_own_are_read_again_when_they_chang
 
     stepped.before_sleep = change
     watch = maintainer_of(Admission(where, "clinic-a"), client, Retrier(tmp_path, stepped.clock), stepped.clock)
-    assert isinstance(watch, CertificateWatcher)
+    assert watch is not None
     with capture_logs() as logs, pytest.raises(Killed):
-        await watch.keep()
+        await watch()
     assert [line["event"] for line in logs] == [
         "the certificate files have changed, and are not used",
         "certificate files read again",

@@ -4,7 +4,9 @@ Requests are idempotent, because the key is stored durably before the first requ
 """
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from dataclasses import asdict, dataclass
+from functools import partial
 
 import structlog
 
@@ -35,6 +37,9 @@ WATCH_SECONDS = 30.0  # interval between checks of the site's own certificate fi
 _JITTER = 0.1  # jitter, as a fraction of the renewal window, so that workers enrolled together do not renew together
 # Errors that a retry cannot fix. Retrying after a failed fsync is especially unsafe.
 _FATAL_ERRORS = (Revoked, NotAuthenticated, NotAllowed, BadJoinToken, StorageFailed)
+
+# Runs forever, and raises Revoked or NotAuthenticated when no valid certificate can be obtained.
+Maintainer = Callable[[], Awaitable[None]]
 
 log = structlog.get_logger()
 
@@ -102,100 +107,73 @@ async def handshake_by_token(config: WorkerConfig, clock: Clock) -> HandshakeRes
         await client.close()
 
 
-class Renewal:
-    """Renewal of a certificate from the federation's CA when a third of its lifetime is left."""
+def maintainer_of(admission: Admission, client: CoordinatorClient, retrier: Retrier, clock: Clock) -> Maintainer | None:
+    """Return what keeps the certificates valid, or None if there are none."""
+    if admission.identity is not None:
+        return partial(_renew_when_due, admission.identity, client, retrier, clock)
+    tls = admission.where.tls
+    if tls is not None and (tls.ca_file or tls.certificate_file):
+        return partial(_watch_files, Tls(tls.ca_file, tls.certificate_file, tls.key_file), client, clock)
+    return None
 
-    def __init__(self, folder: IdentityFolder, client: CoordinatorClient, retrier: Retrier, clock: Clock) -> None:
-        self._folder = folder
-        self._client = client
-        self._retrier = retrier
-        self._clock = clock
 
-    async def keep(self) -> None:
-        """Renew the certificate whenever it is due."""
-        certificate = certificates.certificate_in(self._folder)
-        failures = 0
-        spread = _JITTER * self._clock.chance()
-        while True:
-            due_seconds = _due_at(certificate, spread) - self._clock.wall_time()
-            if due_seconds > 0:
-                await self._clock.sleep(min(due_seconds, LONGEST_SLEEP_SECONDS))
-                continue
-            renewed = await self._try_renewal(certificate)
-            if renewed is None or _due_at(renewed, spread) <= self._clock.wall_time():
-                # The renewal failed, or the new certificate is already due. Back off in both cases.
-                failures += 1
-                await self._clock.sleep(pause_seconds(failures, self._clock.chance()))
-            else:
-                failures = 0
-                spread = _JITTER * self._clock.chance()
-            certificate = renewed or certificate
-
-    async def _try_renewal(self, certificate: Certificate) -> Certificate | None:
-        """Request a new certificate and start using it. Return None if the request must be retried."""
+async def _renew_when_due(folder: IdentityFolder, client: CoordinatorClient, retrier: Retrier, clock: Clock) -> None:
+    """Renew a certificate from the federation's CA whenever a third of its lifetime is left."""
+    certificate = certificates.certificate_in(folder)
+    failures = 0
+    spread = _JITTER * clock.chance()
+    while True:
+        due_seconds = _due_at(certificate, spread) - clock.wall_time()
+        if due_seconds > 0:
+            await clock.sleep(min(due_seconds, LONGEST_SLEEP_SECONDS))
+            continue
         try:
-            key = await asyncio.to_thread(certificates.key_in, self._folder)
-            issued = await self._client.renew(certificates.request_for(key, certificate.subject.name))
-            trusted = self._folder.tls.read().authority or b""
-            renewed = await asyncio.to_thread(certificates.store_certificate, self._folder, issued, key, trusted)
-            await self._client.reconnect()
+            certificate = await _renewed(certificate, folder, client)
         except _FATAL_ERRORS:
             raise
         except RafloraError as error:
-            now = self._clock.wall_time()
-            if now >= certificate.not_after:
-                raise certificates.expiry_error(certificate, self._folder, now) from None
-            log.warning(
-                "the certificate is not renewed yet; trying again",
-                why=str(error),
-                expires=format_timestamp(certificate.not_after),
-            )
-            return None
-        self._retrier.made()
-        log.info("certificate renewed", expires=format_timestamp(renewed.not_after))
-        return renewed
-
-
-class CertificateWatcher:
-    """A watcher that reconnects when the site's own certificate files change."""
-
-    def __init__(self, tls: Tls, client: CoordinatorClient, clock: Clock) -> None:
-        self._tls = tls
-        self._client = client
-        self._clock = clock
-        self._seen = tls.stamps
-
-    async def keep(self) -> None:
-        """Poll the certificate files and reconnect after a change."""
-        while True:
-            await self._clock.sleep(WATCH_SECONDS)
-            found = self._tls.stamps
-            if found == self._seen:
+            if (now := clock.wall_time()) >= certificate.not_after:
+                raise certificates.expiry_error(certificate, folder, now) from None
+            expires = format_timestamp(certificate.not_after)
+            log.warning("the certificate is not renewed yet; trying again", why=str(error), expires=expires)
+        else:
+            retrier.made()
+            log.info("certificate renewed", expires=format_timestamp(certificate.not_after))
+            if _due_at(certificate, spread) > clock.wall_time():
+                failures = 0
+                spread = _JITTER * clock.chance()
                 continue
-            try:
-                await asyncio.to_thread(certificates.check_files, self._tls)
-                await self._client.reconnect()
-            except ConfigError as error:
-                # The files may be replaced one at a time. Keep the previous certificates until the next check.
-                log.warning("the certificate files have changed, and are not used", why=str(error))
-            else:
-                self._seen = found
-                log.info("certificate files read again")
+        # The renewal failed, or the new certificate is already due. Back off in both cases.
+        failures += 1
+        await clock.sleep(pause_seconds(failures, clock.chance()))
 
 
-def maintainer_of(
-    admission: Admission, client: CoordinatorClient, retrier: Retrier, clock: Clock
-) -> Renewal | CertificateWatcher | None:
-    """Return what keeps the certificates valid, or None if there are none.
+async def _renewed(certificate: Certificate, folder: IdentityFolder, client: CoordinatorClient) -> Certificate:
+    """Request a new certificate and start using it."""
+    key = await asyncio.to_thread(certificates.key_in, folder)
+    issued = await client.renew(certificates.request_for(key, certificate.subject.name))
+    trusted = folder.tls.read().authority or b""
+    renewed = await asyncio.to_thread(certificates.store_certificate, folder, issued, key, trusted)
+    await client.reconnect()
+    return renewed
 
-    Its `keep` runs forever, and raises Revoked or NotAuthenticated when no valid certificate can be obtained.
-    """
-    if admission.identity is not None:
-        return Renewal(admission.identity, client, retrier, clock)
-    tls = admission.where.tls
-    if tls is not None and (tls.ca_file or tls.certificate_file):
-        return CertificateWatcher(Tls(tls.ca_file, tls.certificate_file, tls.key_file), client, clock)
-    return None
+
+async def _watch_files(tls: Tls, client: CoordinatorClient, clock: Clock) -> None:
+    """Poll the site's own certificate files, and reconnect after a change."""
+    seen = tls.stamps
+    while True:
+        await clock.sleep(WATCH_SECONDS)
+        if (found := tls.stamps) == seen:
+            continue
+        try:
+            await asyncio.to_thread(certificates.check_files, tls)
+            await client.reconnect()
+        except ConfigError as error:
+            # The files may be replaced one at a time. Keep the previous certificates until the next check.
+            log.warning("the certificate files have changed, and are not used", why=str(error))
+        else:
+            seen = found
+            log.info("certificate files read again")
 
 
 async def _enroll(config: WorkerConfig, folder: IdentityFolder, retrier: Retrier, clock: Clock) -> Admission:

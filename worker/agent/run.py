@@ -17,7 +17,7 @@ from raflora.common.version import software_version
 from raflora.worker.agent.auth.certificates import identity_in
 from raflora.worker.agent.auth.identity import enrol_key_of, lock_state_dir
 from raflora.worker.agent.context import WorkerContext
-from raflora.worker.agent.enrollment import Admission, CertificateWatcher, Renewal, admit, maintainer_of
+from raflora.worker.agent.enrollment import Admission, Maintainer, admit, maintainer_of
 from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.loop import Agent
@@ -127,12 +127,12 @@ async def _work_as(admission: Admission, config: WorkerConfig, trainer: TrainerP
         await asyncio.to_thread(trackers.close)
 
 
-async def _until_terminated(agent: Agent, trainer: TrainerProcess, keeper: Renewal | CertificateWatcher | None) -> None:
+async def _until_terminated(agent: Agent, trainer: TrainerProcess, maintain: Maintainer | None) -> None:
     """Run the agent, and notify the coordinator if SIGTERM or a cancellation stops it.
 
-    The agent also stops if `keeper` finds that no valid certificate is left.
+    The agent also stops if `maintain` finds that no valid certificate is left.
     """
-    working = asyncio.create_task(first_to_end(agent.run(), keeper.keep()) if keeper else agent.run())
+    working = asyncio.create_task(first_to_end(agent.run(), maintain()) if maintain else agent.run())
 
     def terminate() -> None:
         trainer.kill()  # no more training follows, so there is no need to wait for the current step
