@@ -49,7 +49,7 @@ class Diverged(RafloraError):
 class ModelOrder:
     """The coordinator's part of what to load. The site's settings provide the rest (paths, device)."""
 
-    task: str  # one of worker.config.KNOWN_TASKS
+    task: str  # one of worker.policy_config.KNOWN_TASKS
     labels: tuple[str, ...]
     target_modules: tuple[str, ...]
     modules_to_save: tuple[str, ...]

@@ -74,12 +74,9 @@ def read_rule(state_dir: Path) -> SplitRule:
         return _RULE.validate_python({**EARLIER_SPLIT_RULE, **json.loads((state_dir / FILE).read_bytes())})
     except FileNotFoundError:
         if not (state_dir / USED_FILE).exists():
-            has_joined = any(entry["kind"] == "join" for entry in egress.read_entries(state_dir)[0])
-            return (
-                _RULE.validate_python({"method": SplitMethod.LEGACY, **EARLIER_SPLIT_RULE})
-                if has_joined
-                else SplitRule()
-            )
+            if any(entry["kind"] == "join" for entry in egress.read_entries(state_dir)[0]):
+                return _RULE.validate_python({"method": SplitMethod.LEGACY, **EARLIER_SPLIT_RULE})
+            return SplitRule()
     except (OSError, ValueError, TypeError):
         pass
     raise DataError(

@@ -82,7 +82,7 @@ class Ticket:
         """Join the queue. Raises OSError if the folder cannot be used."""
         self._queue = queue
         self._claim = claim
-        self._device: int | None = None
+        self.descriptor: int | None = None  # of the lock, for the process that uses the device; None while waiting
         queue.folder.mkdir(parents=True, exist_ok=True)
         self._entry_descriptor, new = tempfile.mkstemp(prefix=_NEW, dir=queue.folder)
         self._path = Path(new)
@@ -107,20 +107,15 @@ class Ticket:
             os.close(device)
             return False
         _write(device, replace(self._claim, since=now), polled_at=now)
-        self._device = device
+        self.descriptor = device
         self._leave_queue()
         return True
-
-    @property
-    def descriptor(self) -> int | None:
-        """The lock's file descriptor, for the process that uses the device; None while waiting."""
-        return self._device
 
     def give_back(self) -> None:
         """Leave the queue or release the device, even if other processes still have the descriptor."""
         self._leave_queue()
-        device = self._device
-        self._device = None
+        device = self.descriptor
+        self.descriptor = None
         if device is not None:
             fcntl.flock(device, fcntl.LOCK_UN)
             os.close(device)

@@ -161,10 +161,8 @@ async def _wait_for_device(device: Device, ticket: Ticket, on_wait: OnWait) -> N
         if not is_logged:
             is_logged = True
             holder = device.queue.holder()
-            holder_fields = (
-                {} if holder is None else {"federation_there": holder.federation, "worker_there": holder.worker}
-            )
-            log.info(f"waiting for the {device.kind}", device=device.name, **holder_fields)
+            there = {"federation_there": holder.federation, "worker_there": holder.worker} if holder else {}
+            log.info(f"waiting for the {device.kind}", device=device.name, **there)
         on_wait(device.kind, monotonic() - began)
         await asyncio.sleep(POLL_SECONDS)
     if is_logged:

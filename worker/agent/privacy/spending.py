@@ -97,19 +97,16 @@ class NoisedSumBudget:
 
     def charge(self, entry: LedgerEntry) -> LedgerEntry:
         """Durably record the entry, unless its secure sum is paid for. Raises PolicyRefused if it does not fit."""
-        with locked(self.config.state_dir):
-            return self._charge(entry)
-
-    def _charge(self, entry: LedgerEntry) -> LedgerEntry:
-        known = entries_in(self.config.state_dir)
         policy = self.config.policy.privacy
-        if paid := next((each for each in known if entry.sum_key and each.sum_key == entry.sum_key), None):
-            return paid
-        relevant = entries_for_split(known, entry.split, is_test=entry.query == Query.TEST)
-        spent = compute_epsilon([each.cost for each in (*relevant, entry)], entry.delta)
-        if spent > (budget := min(entry.epsilon, policy.epsilon) if policy else entry.epsilon) * (1 + 1e-9):
-            raise self._used_up(budget)
-        append_entry(self.config.state_dir, known, entry)
+        with locked(self.config.state_dir):
+            known = entries_in(self.config.state_dir)
+            if paid := next((each for each in known if entry.sum_key and each.sum_key == entry.sum_key), None):
+                return paid
+            relevant = entries_for_split(known, entry.split, is_test=entry.query == Query.TEST)
+            spent = compute_epsilon([each.cost for each in (*relevant, entry)], entry.delta)
+            if spent > (budget := min(entry.epsilon, policy.epsilon) if policy else entry.epsilon) * (1 + 1e-9):
+                raise self._used_up(budget)
+            append_entry(self.config.state_dir, known, entry)
         unit = ("test " if entry.query == Query.TEST else "") + (entry.unit or "record")
         log.info(
             "privacy budget", sum=entry.query, noise=round(entry.noise, 3), epsilon=round(spent, 3), of=budget, per=unit

@@ -24,7 +24,7 @@ from raflora.worker.device.offloading import Offload
 from raflora.worker.trainer_protocol import Loaded
 
 FILE_NAME = "probe.json"
-ADVICE = "run `raflora probe --config ...` or set rank"
+_NO_RANK = "rank = 0 uses the rank proposed by `raflora probe`, but {}; run `raflora probe --config ...` or set rank"
 _MEMORY_TOLERANCE = 0.02  # other driver or kernel versions reserve slightly different amounts of memory
 
 Quantization: TypeAlias = Literal["none", "8bit", "4bit"]
@@ -184,13 +184,10 @@ class ResolvedConfig:
 
         Raises ConfigError instead if the rank came from those results.
         """
-        if self.probe is None:
-            return self
-        why = _device_mismatch(self.probe, loaded)
-        if not why:
+        if self.probe is None or not (why := _device_mismatch(self.probe, loaded)):
             return self
         if self.takes_proposal:
-            raise ConfigError(f"rank = 0 uses the rank proposed by `raflora probe`, but {why}; {ADVICE}")
+            raise ConfigError(_NO_RANK.format(why))
         _warn_probe_ignored(self.config.state_dir, why)
         return ResolvedConfig(self.config, None)
 
@@ -262,11 +259,8 @@ def check_rank(config: WorkerConfig) -> None:
         return
     path = config.state_dir / FILE_NAME
     probe = read_probe(path)
-    if probe is None:
-        raise ConfigError(f"rank = 0 uses the rank proposed by `raflora probe`, but there is no {path}; {ADVICE}")
-    why = _settings_mismatch(probe, config)
-    if why:
-        raise ConfigError(f"rank = 0 uses the rank proposed by `raflora probe`, but {why}; {ADVICE}")
+    if why := f"there is no {path}" if probe is None else _settings_mismatch(probe, config):
+        raise ConfigError(_NO_RANK.format(why))
 
 
 def apply_probe(config: WorkerConfig, handshake: HandshakeResult) -> ResolvedConfig:
@@ -288,7 +282,7 @@ def apply_probe(config: WorkerConfig, handshake: HandshakeResult) -> ResolvedCon
         probe = None
         why = str(error)
     if why and not config.rank:
-        raise ConfigError(f"rank = 0 uses the rank proposed by `raflora probe`, but {why}; {ADVICE}")
+        raise ConfigError(_NO_RANK.format(why))
     if why:
         _warn_probe_ignored(config.state_dir, why)
     if why or probe is None or probe.proposal is None:

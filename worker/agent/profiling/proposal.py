@@ -217,10 +217,9 @@ class _Search:
 
     async def taken(self, attempt: Attempt) -> Measurement | None:
         """Return the cached or new measurement of a configuration, or None if its dry run fails."""
-        for known in self.measurements:
-            if (known.lora_rank, *setting_of(known)) == (attempt.lora_rank, *setting_of(attempt)):
-                return known
-        if any((f.lora_rank, *setting_of(f)) == (attempt.lora_rank, *setting_of(attempt)) for f in self.failures):
+        if known := [each for each in self.alike(attempt) if each.lora_rank == attempt.lora_rank]:
+            return known[0]
+        if any(f.lora_rank == attempt.lora_rank and setting_of(f) == setting_of(attempt) for f in self.failures):
             return None
         is_first = self.first is None and not self.failures
         try:

@@ -55,7 +55,7 @@ from raflora.worker.agent.secure_aggregation.secrets import (
     share,
 )
 from raflora.worker.agent.secure_aggregation.shared_noise import check_distinct_keys
-from raflora.worker.agent.secure_aggregation.vector import KeptTraining, write_vector, write_wide_vector
+from raflora.worker.agent.secure_aggregation.vector import KeptTraining, masked_wide_words, write_vector
 from raflora.worker.policy_config import SitePolicy
 
 _VECTOR = "masked-update"
@@ -197,7 +197,9 @@ class Participant:
         """Write the masked vector of head statistics and return its path, with the same guarantee as `vector`."""
         kept = agree_on_sharers(self._kept, self.roster, self._sealed)
         target = self.state_dir / _VECTOR
-        write_wide_vector(target, values, kept, self.roster, frozenset(self._sealed))
+        content = masked_wide_words(values, kept, self.roster, frozenset(self._sealed), 0)
+        target.unlink(missing_ok=True)
+        target.write_bytes(content)
         return self._fixed(kept, target)
 
     def check_sharers(self) -> None:

@@ -249,15 +249,8 @@ def has_trained_cores(update: Path | Adapter, layout: Layout) -> bool:
     return any(tensor_in(_readable(update, layout), name_of_core(module.name)).any() for module in layout.spec.modules)
 
 
-def write_wide_vector(target: Path, values: Numbers, kept: Secrets, roster: Roster, sharers: frozenset[str]) -> None:
-    """Write the masked vector of head statistics. Raises OutOfBounds if the sum could overflow."""
-    content = masked_wide_words(values, kept, roster, sharers, 0)
-    target.unlink(missing_ok=True)
-    target.write_bytes(content)
-
-
 def masked_wide_words(values: Numbers, kept: Secrets, roster: Roster, sharers: frozenset[str], segment: int) -> bytes:
-    """Return one segment of a 64-bit sum, quantized and masked."""
+    """Return one segment of a 64-bit sum, quantized and masked. Raises OutOfBounds if the sum could overflow."""
     words = to_wide_words(values, len(roster.members))
     added, subtracted = masks_of(kept, roster, sharers, segment)
     for pad in added:

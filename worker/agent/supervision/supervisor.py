@@ -66,8 +66,8 @@ OnProgress = Callable[[ProgressMade], None]
 log = structlog.get_logger()
 
 
-def _ignore_wait(kind: str, seconds: float) -> None:
-    """Ignore the wait for a device. Without a task there is no lease to report it to."""
+def _ignore(*_: object) -> None:
+    """Discard a report of progress or of the wait for a device. Without a task there is no lease to report it to."""
 
 
 class TrainerProcess:
@@ -92,21 +92,16 @@ class TrainerProcess:
         self._command = tuple(command)
         self._launch = launch
         self._running: RunningTrainer | None = None
-        self._order: Load | None = None
+        self.order: Load | None = None  # the current one, which is repeated whenever the trainer restarts
         self._loaded: Loaded | None = None
         self._is_over = False
         self._halvings = 0  # as in Load
 
-    @property
-    def order(self) -> Load | None:
-        """The current load request, which is repeated whenever the trainer restarts."""
-        return self._order
-
     async def load(self, order: Load) -> Loaded:
         """Load the model and data, unless a running trainer has already handled the same request."""
-        if self._order != order:
+        if self.order != order:
             await self.stop()
-            self._order = order
+            self.order = order
             self._loaded = None
         if self._running is None or self._loaded is None:
             async with self.turn(LOAD):
@@ -114,9 +109,9 @@ class TrainerProcess:
         return self._loaded
 
     @asynccontextmanager
-    async def turn(self, kind: str, seconds_left: float = 0.0, on_wait: OnWait = _ignore_wait) -> AsyncIterator[None]:
+    async def turn(self, kind: str, seconds_left: float = 0.0, on_wait: OnWait = _ignore) -> AsyncIterator[None]:
         """Wait for the time-shared device and hold it for one piece of work. The deadline affects the queue order."""
-        federation = self._order.federation if self._order else ""
+        federation = self.order.federation if self.order else ""
         async with self.turns.acquire(DeviceRequest(kind, federation, seconds_left), on_wait, self.stop):
             yield
 
@@ -136,8 +131,7 @@ class TrainerProcess:
 
     async def dry_run(self, request: DryRun, on_progress: OnProgress) -> DryRunDone:
         """Profile training steps. The trainer loads the base model itself, and keeps it after running out of memory."""
-        if self._running is None:
-            self._running = await start_single(self._command, self.turns.descriptors)
+        self._running = self._running or await start_single(self._command, self.turns.descriptors)
         return await self._send_request(request, DryRunDone, on_progress)
 
     async def preview(self, request: Preview) -> Previewed:
@@ -183,13 +177,13 @@ class TrainerProcess:
             self.turns.give_back()
 
     async def _work(self, request: Request, expected: type[Expected], on_progress: OnProgress) -> Expected:
-        if self._order is None:
+        if self.order is None:
             raise RuntimeError("load() must be called before any task")
         if not self.turns.has_turn:  # callers that report their waiting time acquire the device themselves
             async with self.turn(type(request).__name__.lower()):
                 return await self._work(request, expected, on_progress)
         if self._running is None:
-            await self._start(self._order)
+            await self._start(self.order)
         return await self._send_request(request, expected, on_progress)
 
     async def _start(self, order: Load) -> Loaded:
@@ -324,7 +318,3 @@ def _for_display(order: Load) -> Load:
 
 def _identity_of(loaded: Loaded) -> tuple[object, ...]:
     return loaded.base_model_digest, loaded.modules, loaded.tensors
-
-
-def _ignore(progress: ProgressMade) -> None:
-    """Discard a progress report."""

@@ -19,9 +19,6 @@ log = structlog.get_logger()
 class AnswerScoring(ReportKind):
     """The scores of the answers before and after training."""
 
-    def __init__(self, site: TaskContext) -> None:
-        self._site = site
-
     async def compute(self, *, is_summed: bool) -> Report:  # noqa: ARG002
         """See ReportKind. Raises PolicyRefused if the site has too few test records."""
         site = self._site

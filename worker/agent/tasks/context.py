@@ -96,11 +96,6 @@ class TaskContext:
         """The number of training examples that the coordinator is told."""
         return reported_examples(self.policy, self.terms.num_public_examples)
 
-    @property
-    def num_reported_test_examples(self) -> int:
-        """The number of test examples that the coordinator is told."""
-        return self.reported_tests(self.terms.num_test_examples)
-
     def reported_tests(self, num_evaluated: int) -> int:
         """Return the number of test examples that the coordinator is told for an evaluation of so many."""
         if (counts := self.terms.noised_counts) is None:

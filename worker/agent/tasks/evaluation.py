@@ -39,9 +39,6 @@ log = structlog.get_logger()
 class SliceEvaluation(ReportKind):
     """The evaluation of a round's adapter."""
 
-    def __init__(self, site: TaskContext) -> None:
-        self._site = site
-
     async def compute(self, *, is_summed: bool) -> Report:
         """See ReportKind."""
         return await (self._for_a_sum() if is_summed else self._in_the_clear())

@@ -12,6 +12,7 @@ from pathlib import Path
 from raflora.common.reports.sums import Sums
 from raflora.common.secure_aggregation.quantization import Numbers
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining
+from raflora.worker.agent.tasks.context import TaskContext
 from raflora.worker.site_state.egress import EgressEntry
 
 
@@ -51,6 +52,9 @@ class Summand:
 
 class ReportKind(ABC):
     """A task whose result is a report."""
+
+    def __init__(self, site: TaskContext) -> None:
+        self._site = site
 
     @abstractmethod
     async def compute(self, *, is_summed: bool) -> Report:

@@ -11,7 +11,6 @@ from raflora.worker.agent.guard.counts_release import sums_to_send
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.guard.report_offer import limits_of
 from raflora.worker.agent.stored_texts import MEASUREMENTS_FILE
-from raflora.worker.agent.tasks.context import TaskContext
 from raflora.worker.agent.tasks.kinds import Report, ReportKind
 from raflora.worker.site_state.leakage_scores import take_measurements
 from raflora.worker.site_state.recitation import missing_records
@@ -22,9 +21,6 @@ log = structlog.get_logger()
 
 class LeakageTest(ReportKind):
     """A leakage test of the global adapter."""
-
-    def __init__(self, site: TaskContext) -> None:
-        self._site = site
 
     async def compute(self, *, is_summed: bool) -> Report:  # noqa: ARG002
         """See ReportKind. Raises PolicyRefused if test records are too few, or trained ones are missing."""

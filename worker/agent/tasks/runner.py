@@ -5,7 +5,7 @@ Noise is added only after the ledger has its cost, and nothing is sent before th
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -44,10 +44,7 @@ from raflora.worker.policy_config import PrivacyPolicy
 from raflora.worker.trainer_protocol import Privacy
 
 # The kinds of the quantities that have a round of their own (`Quantity.is_requested`).
-_REQUESTED_KINDS: Mapping[str, Callable[[TaskContext], ReportKind]] = {
-    LEAKAGE: LeakageTest,
-    ANSWER_SCORES: AnswerScoring,
-}
+_REQUESTED_KINDS: Mapping[str, type[ReportKind]] = {LEAKAGE: LeakageTest, ANSWER_SCORES: AnswerScoring}
 
 log = structlog.get_logger()
 

@@ -239,7 +239,7 @@ class NoisedSender:
             name: (*with_noise(values, variance, secrets.token_bytes(32)).tolist(), variance)
             for name, values in exact.items()
         }
-        num_examples = site.num_reported_test_examples
+        num_examples = site.reported_tests(site.terms.num_test_examples)
         report = Report(num_examples, sums, logged=sums, counts_status=CountsStatus.DIFFERENTIAL_PRIVACY.value)
         return _offer_report(site, report, paid.mark if paid else "")
 
