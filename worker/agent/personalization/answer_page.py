@@ -21,20 +21,13 @@ _NO_PAGE = "no page of compared answers"
 log = structlog.get_logger()
 
 
-def _wants_answer_page(context: WorkerContext) -> bool:
-    """Return whether this site trains a built-in language model task and has not turned the page off."""
-    config = context.config
-    load = context.trainer.order
-    if load is None or config.evaluator or config.trainer.script:
-        return False
-    return config.compared_prompts > 0 and task_spec(load.order.task).is_language_model
-
-
 async def write_answer_page(context: WorkerContext, adapter: Evaluate, name: str, opt_outs: FileStamp) -> None:
     """Have the trainer write the page. `opt_outs` is the stamp of the list with which it has loaded the data."""
     config = context.config
     load = context.trainer.order
-    if load is None or not _wants_answer_page(context):
+    if load is None or config.evaluator or config.trainer.script:
+        return
+    if not config.compared_prompts or not task_spec(load.order.task).is_language_model:
         return
     try:
         if opt_out_stamp(config.data) != opt_outs:
@@ -43,9 +36,8 @@ async def write_answer_page(context: WorkerContext, adapter: Evaluate, name: str
     except RafloraError as error:
         log.warning(_NO_PAGE, why=str(error))
     else:
-        await write_compared_answers(
-            config, context.trainer, loaded, {name.removeprefix("the federation's ").capitalize(): adapter}
-        )
+        title = name.removeprefix("the federation's ").capitalize()
+        await write_compared_answers(config, context.trainer, loaded, {title: adapter})
 
 
 async def write_compared_answers(

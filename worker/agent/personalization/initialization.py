@@ -1,7 +1,6 @@
 """The sum from which fine-tuning starts, and the directions of an export and their order. No I/O."""
 
 import numpy as np
-from numpy.typing import NDArray
 
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.core_matrix import with_remainder
@@ -61,8 +60,4 @@ def _truncated(factors: Factors, rank: int, weight: float) -> Factors:
     roots = np.sqrt(singular_values[:rank])
     lora_A = roots[:, None] * (vh[:rank] @ right.T)
     lora_B = left @ u[:, :rank] * roots
-    return Factors(_single(lora_A), _single(lora_B))
-
-
-def _single(array: NDArray[np.float64]) -> NDArray[np.float32]:
-    return np.ascontiguousarray(array, dtype=np.float32)
+    return Factors(np.ascontiguousarray(lora_A, np.float32), np.ascontiguousarray(lora_B, np.float32))

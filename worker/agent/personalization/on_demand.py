@@ -120,7 +120,7 @@ async def request_personalization(
         return await _watched(_by_worker(state_dir), state_dir, on_progress)
     with lock_state_dir(state_dir), deleting_outdated_reports(state_dir, settings.data):
         await asyncio.to_thread(delete_texts_before_opt_outs, state_dir, settings.data)
-        asked = _with_data(settings, with_test_of(settings.data, data))
+        asked = settings.model_copy(update={"data": with_test_of(settings.data, data)})
         gain = await _watched(_in_this_process(personalize_adapter, known, asked, digests), state_dir, on_progress)
     return gain if data is None else gain_for_data(gain, data, known.spared, digests) or gain
 
@@ -195,7 +195,7 @@ def _settings_of(known: history.TrainingHistory, model: SiteModel | None, curren
     if model and model.sources and (made_with := model.sources.settings_in(settings.state_dir)):
         data = history.with_opt_outs_of(with_test_of(made_with.data, data), data)
     if current is None:
-        return _with_data(settings, data)
+        return settings.model_copy(update={"data": data})
     now = absolute_data(current.data)
     train = now.train if _is_missing(data.train) else data.train
     test = now.test if now.test and _is_missing(data.test or "") else data.test
@@ -207,10 +207,6 @@ def _settings_of(known: history.TrainingHistory, model: SiteModel | None, curren
 
 def _is_missing(path: str) -> bool:
     return Path(path).is_absolute() and not is_present(path)
-
-
-def _with_data(settings: WorkerConfig, data: DataConfig) -> WorkerConfig:
-    return settings.model_copy(update={"data": data})
 
 
 def _check_can_personalize(state_dir: Path, known: history.TrainingHistory) -> None:

@@ -92,22 +92,18 @@ class ResumableRun:
             keeps_steps=True,
             trains_core=self._shape.trains_core,
         )
-        is_done = False
         try:
             async with self._trainer.turn("home"):
                 await self._trainer.train(order, lambda made: on_step(checkpoint.leg, checkpoint.steps + made.step))
-            is_done = True
-        finally:
-            if is_done:
-                checkpoint = self._move(checkpoint, made, checkpoint.leg + 1, 0)
-            else:  # interrupted by a federation task or by the worker's shutdown
-                for part in self._folder.glob("made.*"):
-                    with suppress(ValueError):
-                        steps = int(part.suffix.removeprefix("."))
-                        is_whole = steps >= leg.plan.local_steps
-                        after = (checkpoint.leg + 1, 0) if is_whole else (checkpoint.leg, checkpoint.steps + steps)
-                        checkpoint = self._move(checkpoint, part, *after)
-        return checkpoint
+        except BaseException:  # interrupted by a federation task or by the worker's shutdown
+            for part in self._folder.glob("made.*"):
+                with suppress(ValueError):
+                    steps = int(part.suffix.removeprefix("."))
+                    is_whole = steps >= leg.plan.local_steps
+                    after = (checkpoint.leg + 1, 0) if is_whole else (checkpoint.leg, checkpoint.steps + steps)
+                    checkpoint = self._move(checkpoint, part, *after)
+            raise
+        return self._move(checkpoint, made, checkpoint.leg + 1, 0)
 
     def _move(self, before: _Checkpoint, made: Path, leg: int, steps: int) -> _Checkpoint:
         target = self._file(leg, steps)
