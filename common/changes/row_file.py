@@ -102,16 +102,6 @@ class RowLayout(TensorFile):
         whole = {name: (1, prod(shape) * self.ordinary.number_bytes) for name, shape in self.ordinary.shapes.items()}
         return whole | {name: (matrix.rows, self.row_bytes(matrix)) for name, matrix in self.matrices.items()}
 
-    @property
-    def dtype_code(self) -> str:
-        """See TensorFile."""
-        return "U8"
-
-    @property
-    def number_bytes(self) -> int:
-        """See TensorFile."""
-        return 1
-
     @cached_property
     def num_values(self) -> int:
         """The number of values in all matrices."""

@@ -72,11 +72,6 @@ class Layout(TensorFile):
         return _SAFETENSORS[self.dtype]
 
     @property
-    def number_bytes(self) -> int:
-        """The size of one value in bytes."""
-        return self.dtype.number_bytes
-
-    @property
     def whats(self) -> str:
         """A description of the file's content for error messages."""
         return f"rank {self.rank} in {self.dtype}"

@@ -164,27 +164,16 @@ class RemainderLayout(TensorFile):
         return ".rotated" if self.precision == "rotated" else ""
 
     @property
-    def is_fine(self) -> bool:
-        """Whether a row has two parts."""
-        return self.precision == "fine"
+    def num_parts(self) -> int:
+        """The number of parts in a row."""
+        return 2 if self.precision == "fine" else 1
 
     @cached_property
     def shapes(self) -> Mapping[str, tuple[int, ...]]:
         """The shapes of the packed codes and scales by tensor name, in file order."""
         above = self.global_rank - self.rank
-        parts = 2 if self.is_fine else 1
         widths = sorted((name + self.suffix, width) for name, width in _widths(self.spec))
-        return {name: (above, parts * _Blocks(width, self.precision).size_bytes) for name, width in widths}
-
-    @property
-    def dtype_code(self) -> str:
-        """The safetensors name of the dtype. Codes and scales are stored as bytes."""
-        return "U8"
-
-    @property
-    def number_bytes(self) -> int:
-        """The size of one stored element in bytes."""
-        return 1
+        return {name: (above, self.num_parts * _Blocks(width, self.precision).size_bytes) for name, width in widths}
 
     @property
     def whats(self) -> str:
@@ -199,11 +188,6 @@ class QuantizedAdapter:
     spec: AdapterSpec
     codes: Mapping[str, Codes]  # by wire name, one row per direction
     precision: Precision = "coarse"
-
-    @property
-    def is_fine(self) -> bool:
-        """Whether a row has two parts."""
-        return self.precision in ("fine", True)
 
     def remainder(self, rank: int) -> list[bytes | memoryview]:
         """Return the remainder file for a slice of this rank, as a list of its header and tensors."""
@@ -254,7 +238,7 @@ def lazy_remainder(
         name += layout.suffix
         rows, row_bytes = layout.shapes[name]
         codes = np.frombuffer(read(layout.offsets[name], rows * row_bytes), np.uint8).reshape(rows, row_bytes)
-        return np.hsplit(codes, 1 + layout.is_fine)
+        return np.hsplit(codes, layout.num_parts)
 
     def values_of(name: str, width: int) -> Array:
         first, *error = (_dequantize(part, _Blocks(width, layout.precision)) for part in parts_of(name))

@@ -48,11 +48,6 @@ class StatisticsLayout(TensorFile):
         return "F64" if self.is_sum else "F32"
 
     @property
-    def number_bytes(self) -> int:
-        """The size of one value in bytes."""
-        return 8 if self.is_sum else 4
-
-    @property
     def whats(self) -> str:
         """A description of the file's content for error messages."""
         return f"a file of head statistics for {self.layer.num_classes} classes and {self.layer.width} features"

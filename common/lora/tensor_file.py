@@ -16,6 +16,7 @@ from raflora.common.errors import AdapterMismatch, WrongSize
 MAX_HEADER_BYTES = 8 << 20
 _LENGTH = struct.Struct("<Q")
 _ALIGNMENT = 8
+_NUMBER_BYTES = {"U8": 1, "F16": 2, "BF16": 2, "F32": 4, "F64": 8}
 _QUOTE_CHARS = 200
 
 
@@ -28,14 +29,14 @@ class TensorFile(ABC):
         """Tensor shapes by name, in file order."""
 
     @property
-    @abstractmethod
     def dtype_code(self) -> str:
-        """The safetensors name of the dtype."""
+        """The safetensors name of the dtype. By default, tensors are bytes, such as packed codes and scales."""
+        return "U8"
 
     @property
-    @abstractmethod
     def number_bytes(self) -> int:
         """The size of one value in bytes."""
+        return _NUMBER_BYTES[self.dtype_code]
 
     @property
     @abstractmethod
@@ -64,11 +65,7 @@ class TensorFile(ABC):
         offset = 0
         for name, shape in self.shapes.items():
             end = offset + self._size_of(shape)
-            entries[name] = {
-                "dtype": self.dtype_code,
-                "shape": list(shape),
-                "data_offsets": [offset, end],
-            }
+            entries[name] = {"dtype": self.dtype_code, "shape": list(shape), "data_offsets": [offset, end]}
             offset = end
         text = json.dumps(entries, separators=(",", ":"), ensure_ascii=False).encode()
         text += b" " * (-len(text) % _ALIGNMENT)

@@ -3,7 +3,6 @@
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from math import prod
 
 from raflora.common.lora.codec import Layout
 from raflora.common.secure_aggregation.vectors import vector_bytes
@@ -15,11 +14,8 @@ from raflora.simulation.clients.local_work import BaseChange
 def traffic_bytes(manifest: Manifest, rank: int) -> int:
     """Return the size of a slice or update. A frozen lora_A is not counted, because the seed determines it."""
     layout = manifest.layout(rank)
-    if not manifest.freezes_lora_A:
-        return layout.size_bytes
-    numbers = sum(prod(shape) for shape in layout.shapes.values())
-    itemsize = (layout.size_bytes - len(layout.header)) // numbers
-    return layout.size_bytes - itemsize * sum(rank * module.in_features for module in manifest.spec.modules)
+    frozen = sum(rank * module.in_features for module in manifest.spec.modules) if manifest.freezes_lora_A else 0
+    return layout.size_bytes - layout.number_bytes * frozen
 
 
 def download_bytes(manifest: Manifest, rank: int) -> int:
