@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import MISSING, dataclass, field, fields, replace
 from operator import add, attrgetter
 from pathlib import Path
-from typing import TypeVar, get_type_hints
+from typing import Any, TypeVar, get_type_hints
 
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably
@@ -156,15 +156,12 @@ class Results:
 
     def tables(self) -> Iterator[tuple[type[Row], tuple[Row, ...]]]:
         """Yield each row type with its rows; GainRow only if there are any."""
-        yield RunRow, self.runs
-        yield RoundRow, self.rounds
-        yield PartitionRow, self.partitions
-        yield AccuracyRow, self.accuracy
-        if self.gains:
-            yield GainRow, self.gains
+        for kind, rows in zip(FILE_NAMES, vars(self).values(), strict=True):
+            if rows or kind is not GainRow:
+                yield kind, rows
 
 
-FILE_NAMES: Mapping[type[Row], str] = {
+FILE_NAMES: Mapping[type[Row], str] = {  # in the order of the fields of Results
     RunRow: "runs.csv",
     RoundRow: "rounds.csv",
     PartitionRow: "partitions.csv",
@@ -222,13 +219,8 @@ def read_rows(path: Path, kind: type[AnyRow]) -> tuple[AnyRow, ...]:
 
 def read_results(folder: Path) -> Results:
     """Read the CSV files of a folder, treating a missing file as empty."""
-    return Results(
-        runs=read_rows(folder / FILE_NAMES[RunRow], RunRow),
-        rounds=read_rows(folder / FILE_NAMES[RoundRow], RoundRow),
-        partitions=read_rows(folder / FILE_NAMES[PartitionRow], PartitionRow),
-        accuracy=read_rows(folder / FILE_NAMES[AccuracyRow], AccuracyRow),
-        gains=read_rows(folder / FILE_NAMES[GainRow], GainRow),
-    )
+    files: Mapping[Any, str] = FILE_NAMES
+    return Results(*(read_rows(folder / name, kind) for kind, name in files.items()))
 
 
 def write_results(results: Results, folder: Path) -> None:

@@ -5,7 +5,6 @@ request the worker's first certificate. Anyone who has the token can join as tha
 """
 
 import base64
-import binascii
 import json
 import zlib
 from dataclasses import asdict, dataclass
@@ -54,5 +53,5 @@ def parse_join_token(text: str) -> JoinToken:
         if not is_name(token.site):  # the site name is used in file names
             raise ValueError("invalid site name")
         return token
-    except (binascii.Error, zlib.error, ValueError, TypeError):
+    except (zlib.error, ValueError, TypeError):
         raise BadJoinToken("this join token is damaged; was the whole line copied?") from None

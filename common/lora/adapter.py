@@ -233,7 +233,7 @@ def initial_adapter(spec: AdapterSpec, rank: int, seed: int) -> Adapter:
 
 def _initial_factors(spec: AdapterSpec, rank: int, seed: int) -> dict[str, Factors]:
     def factors_of(module: ModuleShape) -> tuple[str, Factors]:
-        gaussian = _generator(seed, module.name).standard_normal((module.in_features, rank))
+        gaussian = seeded_generator(module.name, seed).standard_normal((module.in_features, rank))
         orthonormal, triangle = np.linalg.qr(gaussian)
         rows = (orthonormal * np.sign(np.diag(triangle))).T
         return module.name, Factors(rows.astype(np.float32), np.zeros((module.out_features, rank), dtype=np.float32))
@@ -246,13 +246,13 @@ def initial_tensors(spec: AdapterSpec, seed: int) -> dict[str, Array]:
     tensors = {}
     for tensor in spec.tensors:
         scale = _SEEDED_TENSOR_STD if len(tensor.shape) > 1 else 0.0
-        values = scale * _generator(seed, tensor.name).standard_normal(tensor.shape)
+        values = scale * seeded_generator(tensor.name, seed).standard_normal(tensor.shape)
         tensors[tensor.name] = values.astype(np.float32)
     return tensors
 
 
-def _generator(seed: int, name: str) -> np.random.Generator:
-    # Each name has its own random stream, so adding a module does not change the values of the others.
+def seeded_generator(name: str, seed: int) -> np.random.Generator:
+    """Return a name's own random stream, so that adding a module or a client does not change the others' values."""
     stream = hashlib.sha256(f"{seed}/{name}".encode()).digest()
     return np.random.Generator(np.random.PCG64(int.from_bytes(stream[:16], "big")))
 

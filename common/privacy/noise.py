@@ -10,7 +10,7 @@ The accountant can therefore treat a release as a Gaussian mechanism. `sensitivi
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from hashlib import shake_256
 from itertools import count
@@ -111,23 +111,21 @@ def whole_variance(budgets: Sequence[Budget | None]) -> float:
 
 def gaussian_mu(epsilon: float, delta: float) -> float:
     """Return the largest distance mu between two unit Gaussians for which (epsilon, delta)-DP holds."""
-    low = 1e-6
-    high = 100.0
-    while high / low > 1.001:
-        middle = sqrt(low * high)
-        low, high = (low, middle) if _delta_of(middle, epsilon) > delta else (middle, high)
-    return low
+    return _bisected(1e-6, 100.0, lambda mu: _delta_of(mu, epsilon) > delta)[0]
 
 
 def worst_epsilon(epsilon: float, delta: float) -> float:
     """Return the epsilon of a site that shares its noise and spends this budget, if only its MIN_PART stays secret."""
     mu = 1.001 * gaussian_mu(epsilon, delta) / sqrt(MIN_PART)
-    low = epsilon
-    high = 1e4
+    return _bisected(epsilon, 1e4, lambda spent: not _delta_of(mu, spent) > delta)[1]
+
+
+def _bisected(low: float, high: float, is_above: Callable[[float], bool]) -> tuple[float, float]:
+    """Narrow the interval in which `is_above` becomes true to a thousandth of its ends."""
     while high / low > 1.001:
         middle = sqrt(low * high)
-        low, high = (middle, high) if _delta_of(mu, middle) > delta else (low, middle)
-    return high
+        low, high = (low, middle) if is_above(middle) else (middle, high)
+    return low, high
 
 
 def _delta_of(mu: float, epsilon: float) -> float:

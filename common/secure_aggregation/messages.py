@@ -3,7 +3,6 @@
 Every reader validates a message against the roster and raises InvalidRequest if it does not match.
 """
 
-import binascii
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Collection, Mapping, Sequence
@@ -237,7 +236,7 @@ def _list(payload: Any, length: int, whose: str) -> Sequence[Any]:
 def _bytes(text: Any, length: int | None, whose: str) -> bytes:
     try:
         content = b64decode(text, validate=True)
-    except (binascii.Error, TypeError, ValueError):
+    except (TypeError, ValueError):
         raise InvalidRequest(f"{whose}: a field is not valid base64") from None
     if length is not None and len(content) != length:
         raise InvalidRequest(f"{whose}: a field of {len(content)} bytes; {length} are expected")

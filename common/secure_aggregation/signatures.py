@@ -11,9 +11,7 @@ from dataclasses import replace
 
 from raflora.common.auth.certificates import Certificate, check_dates, check_issued, check_signed, sign_content
 from raflora.common.errors import InvalidRequest, NotAuthenticated
-from raflora.common.secure_aggregation.messages import (
-    Offer,
-)
+from raflora.common.secure_aggregation.messages import Offer
 from raflora.common.secure_aggregation.roster import Attempt, Roster
 
 

@@ -143,11 +143,7 @@ def client_channel(address: str, tls: Tls | Pem | None, keepalive: Keepalive = K
     if tls is None:
         return grpc.aio.insecure_channel(address, options=client_options(keepalive, address))
     pem = tls.read() if isinstance(tls, Tls) else tls
-    credentials = grpc.ssl_channel_credentials(
-        root_certificates=pem.authority,
-        private_key=pem.key,
-        certificate_chain=pem.certificate,
-    )
+    credentials = grpc.ssl_channel_credentials(pem.authority, private_key=pem.key, certificate_chain=pem.certificate)
     return grpc.aio.secure_channel(address, credentials, options=client_options(keepalive, address))
 
 

@@ -121,8 +121,7 @@ async def fetch_status(connection: Connection) -> status_pb2.FederationStatus:
 async def _explained(error: grpc.aio.AioRpcError, connection: Connection) -> RafloraError:
     """Convert a gRPC error to a typed error. If the coordinator was unreachable, probe the connection for the cause."""
     typed = error_of(error, connection)
-    is_open = error.code() is grpc.StatusCode.UNAVAILABLE and isinstance(typed, Unavailable)
-    if not is_open:
+    if error.code() is not grpc.StatusCode.UNAVAILABLE or not isinstance(typed, Unavailable):
         return typed
     # Imported lazily: `cryptography` is slow to load and rarely needed here.
     from raflora.common.transport.reachability import ContactStep, probe  # noqa: PLC0415
@@ -166,7 +165,8 @@ async def messages_of(
             except StopAsyncIteration:
                 return
             except TimeoutError:
-                raise _silent(connection) from None
+                silence = f"no answer within {connection.timeout_seconds:g} s"
+                raise Unavailable(f"coordinator {connection.address} cannot be reached: {silence}") from None
             except grpc.aio.AioRpcError as error:
                 raise await _explained(error, connection) from None
             yield message
@@ -179,10 +179,3 @@ def _identity_at(path: Path) -> IdentityFolder:
     """Return the identity folder at `path`, or the one inside it if `path` is a worker's state_dir."""
     inside = IdentityFolder(path / "identity")
     return inside if inside.is_complete else IdentityFolder(path)
-
-
-def _silent(connection: Connection) -> Unavailable:
-    """Return the error for a coordinator that accepts a call but does not respond."""
-    return Unavailable(
-        f"coordinator {connection.address} cannot be reached: no answer within {connection.timeout_seconds:g} s"
-    )

@@ -3,7 +3,6 @@
 The model stays loaded across rounds and runs. This module does not sample clients, aggregate or write files.
 """
 
-import gc
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ from raflora.common.lora.head_statistics import HeadStatistics, Numbers
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.common.reports.knowledge import Knowledge
 from raflora.common.reports.preprocessing import Preprocessing
+from raflora.common.system.memory import freeze_imports
 from raflora.common.tasks import CAUSAL_LM, task_spec
 from raflora.simulation.clients.local_work import (
     BaseChange,
@@ -124,7 +124,7 @@ class TorchWork:
         train_loss = outcome.metrics["train_loss"]
         if not self._has_trained:
             self._has_trained = True
-            _freeze_gc()  # the Trainer exists now and is long-lived too
+            freeze_imports()  # the Trainer exists now and is long-lived too
         return LocalUpdate(
             update, train_loss, outcome.metrics, outcome.seconds, tuple(checkpoints.values()), kept.latest
         )
@@ -288,14 +288,8 @@ def load_work(prepared: PreparedExperiment, *, lora_rank: int, is_private: bool 
         prepared.train_examples, prepared.test_examples, prepared.collator_for(model), prepared.preprocessing
     )
     work = TorchWork(model, examples)
-    _freeze_gc()
+    freeze_imports()  # the Trainer collects garbage for every client, and the model is long-lived
     return work
-
-
-def _freeze_gc() -> None:
-    """Exclude long-lived objects from garbage collection, which the Trainer runs for every client."""
-    gc.collect()
-    gc.freeze()
 
 
 def _training_of(task: LocalTask) -> Callable[..., WorkOutcome]:

@@ -5,7 +5,7 @@ and inverted, each site with its own label distribution. The data ships with sci
 """
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -75,12 +75,8 @@ def write_jsonl(digits: Digits, path: Path) -> None:
     """Write one digit per line: `image` as rows of gray values from 0 to 255, and `label` as an integer."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("w", encoding="utf-8") as file:
-        for image, label in _pairs(digits):
+        for image, label in zip(digits.images.tolist(), digits.labels.tolist(), strict=True):
             file.write(json.dumps({"image": image, "label": label}, separators=(",", ":")) + "\n")
-
-
-def _pairs(digits: Digits) -> Iterable[tuple[list[list[int]], int]]:
-    return zip(digits.images.tolist(), digits.labels.tolist(), strict=True)
 
 
 def _sideways(digits: Digits) -> Digits:

@@ -1,13 +1,12 @@
 """IID and non-IID partitions of a dataset among clients. Pure and seeded: equal arguments give equal partitions."""
 
-import hashlib
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.lora.adapter import seeded_generator
 
 Indices = NDArray[np.int64]
 
@@ -37,8 +36,7 @@ def dirichlet_partition(
         cuts = np.round(np.cumsum(shares)[:-1] * members.size).astype(int)
         for part, chunk in zip(parts, np.split(members, cuts), strict=True):
             part.extend(int(index) for index in chunk)
-    _fill_up(parts, at_least)
-    return [np.sort(np.asarray(part, dtype=np.int64)) for part in parts]
+    return _filled_up(parts, at_least)
 
 
 def iid_partition(num_examples: int, num_clients: int, *, seed: int) -> list[Indices]:
@@ -69,8 +67,7 @@ def shard_partition(
     shards = np.array_split(shuffled[np.argsort(kinds[shuffled], kind="stable")], num_shards)
     dealt = generator.permutation(num_shards).reshape(num_clients, shards_per_client)
     parts = [[int(index) for shard in own for index in shards[shard]] for own in dealt]
-    _fill_up(parts, at_least)
-    return [np.sort(np.asarray(part, dtype=np.int64)) for part in parts]
+    return _filled_up(parts, at_least)
 
 
 def natural_partition(groups: Sequence[str], num_clients: int, *, seed: int, at_least: int = 1) -> list[Indices]:
@@ -118,12 +115,6 @@ def skewed_sample(labels: Sequence[int], name: str, *, count: int, alpha: float,
     return np.sort(chosen.astype(np.int64))
 
 
-def seeded_generator(name: str, seed: int) -> Any:
-    """Return the generator of a named stream. Drawing from one stream never affects another."""
-    stream = hashlib.sha256(f"{seed}/{name}".encode()).digest()
-    return np.random.Generator(np.random.PCG64(int.from_bytes(stream[:16], "big")))
-
-
 def _clients_per_group(members: Mapping[str, Indices], num_clients: int) -> dict[str, int]:
     """Return the number of clients in each group."""
     if not members or num_clients < 1:
@@ -133,8 +124,9 @@ def _clients_per_group(members: Mapping[str, Indices], num_clients: int) -> dict
     return {name: each + (name in largest) for name in members}
 
 
-def _fill_up(parts: list[list[int]], at_least: int) -> None:
-    """Move examples from the largest part to the parts that have too few."""
+def _filled_up(parts: list[list[int]], at_least: int) -> list[Indices]:
+    """Move examples from the largest part to the parts that have too few, and sort each."""
     for part in parts:
         while len(part) < at_least:
             part.append(max(parts, key=len).pop())
+    return [np.sort(np.asarray(part, dtype=np.int64)) for part in parts]

@@ -11,14 +11,8 @@ from typing import assert_never
 import numpy as np
 
 from raflora.common.errors import InvalidRequest
-from raflora.simulation.data.partition import (
-    Indices,
-    dirichlet_partition,
-    iid_partition,
-    natural_partition,
-    seeded_generator,
-    shard_partition,
-)
+from raflora.common.lora.adapter import seeded_generator
+from raflora.simulation.data.partition import Indices, dirichlet_partition, iid_partition, natural_partition, shard_partition
 from raflora.simulation.experiment import ClientsSection
 
 

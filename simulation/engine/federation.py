@@ -17,7 +17,7 @@ import numpy as np
 from raflora.common.changes.row_file import RowFile
 from raflora.common.changes.upload import ChangeLayout
 from raflora.common.errors import RafloraError
-from raflora.common.lora.adapter import Adapter, Factors, effective
+from raflora.common.lora.adapter import Adapter, Factors, effective, seeded_generator
 from raflora.common.lora.codec import check_numbers, decode, digest_of, encode
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection
@@ -26,6 +26,7 @@ from raflora.common.recipe.cursor import Cursor, round_blocks
 from raflora.common.recipe.update_weight import update_weight
 from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
 from raflora.common.secure_aggregation.roster import Attempt
+from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.coordinator.aggregation.merge import AggregationResult
 from raflora.coordinator.aggregation.methods.hetlora import pruned_rank
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
@@ -52,7 +53,6 @@ from raflora.coordinator.global_adapter.server_momentum import momentum_of
 from raflora.coordinator.settings_rules import counts_facts, rules_of
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import BaseChange, LocalTask, LocalUpdate, ParallelWork, SumTask, SumWork
-from raflora.simulation.data.partition import seeded_generator
 from raflora.simulation.engine.base_change import accumulated, base_content, change_bytes, report_on_model
 from raflora.simulation.engine.drift import Drifts, drifts_content, momenta_content, next_drifts
 from raflora.simulation.engine.driver import (
@@ -435,12 +435,11 @@ def privacy_of(
     """Return a client's DP-SGD parameters for each of `num_rounds` rounds, or None without a privacy budget."""
     if section is None or not section.epsilon:
         return None
-    per_epoch = -(-num_examples // plan.batch_size)
-    steps = plan.local_steps or -(-per_epoch * plan.local_epochs // 1)
+    steps = steps_in(plan, num_examples)
     rate = min(1.0, plan.batch_size / num_examples)
     delta = section.delta or 1 / (10 * num_examples)
-    noise = _noise(section.epsilon, delta, rate, int(steps) * num_rounds)
-    return Privacy(noise=noise, clip=section.clip, sampling_rate=rate, steps=int(steps))
+    noise = _noise(section.epsilon, delta, rate, steps * num_rounds)
+    return Privacy(noise=noise, clip=section.clip, sampling_rate=rate, steps=steps)
 
 
 @lru_cache(maxsize=4096)
