@@ -19,7 +19,8 @@ from raflora.coordinator.manifest import Manifest, transfers_changes
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import BaseChange, LocalWork, ModelWork, StatisticsWork
 from raflora.simulation.data.population import SimulatedClient
-from raflora.simulation.engine.drift import Drifts, Momenta
+from raflora.simulation.engine.base_change import base_content
+from raflora.simulation.engine.drift import Drifts, Momenta, drifts_content, momenta_content
 from raflora.simulation.engine.traffic import BaseDownloads, download_bytes
 from raflora.simulation.engine.transfers import RoundTransfers, TransferFiles
 from raflora.simulation.experiment import PrivacySection
@@ -80,6 +81,17 @@ class Checkpoint:
     def is_over(self) -> bool:
         """Whether no further round will be published, because the federation has finished or paused itself."""
         return self.state.phase is Phase.FINISHED or self.state.is_paused
+
+    def files(self) -> Iterator[tuple[str, bytes]]:
+        """Yield what is stored beside the adapter, by the name of its digest in the round's record."""
+        if self.base:
+            yield "base_digest", base_content(self.base)
+        if self.drifts:
+            yield "drifts_digest", drifts_content(self.drifts)
+        if self.momenta:
+            yield "momenta_digest", momenta_content(self.momenta)
+        if self.transfers:
+            yield "transfers_digest", self.transfers.content
 
 
 @dataclass(frozen=True)

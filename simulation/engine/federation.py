@@ -52,9 +52,9 @@ from raflora.coordinator.global_adapter.noised_sums import after_head_sum, step_
 from raflora.coordinator.global_adapter.server_momentum import momentum_of
 from raflora.coordinator.settings_rules import counts_facts, rules_of
 from raflora.simulation.clients.distribution import AdapterDistributor
-from raflora.simulation.clients.local_work import BaseChange, LocalTask, LocalUpdate, ParallelWork, SumTask, SumWork
-from raflora.simulation.engine.base_change import accumulated, base_content, change_bytes, report_on_model
-from raflora.simulation.engine.drift import Drifts, drifts_content, momenta_content, next_drifts
+from raflora.simulation.clients.local_work import LocalTask, LocalUpdate, ParallelWork, SumTask, SumWork
+from raflora.simulation.engine.base_change import accumulated, change_bytes, report_on_model
+from raflora.simulation.engine.drift import Drifts, next_drifts
 from raflora.simulation.engine.driver import (
     DIVERGENCES,
     Candidate,
@@ -329,26 +329,24 @@ class _RoundDriver(Driver):
         first = Evaluations() if state.round else callbacks.measure(Candidate(0, previous, self.checkpoint.base))
         evaluations = callbacks.measure(Candidate(command.number, merged.adapter, base))
         evaluations = replace(evaluations, accuracy=first.accuracy + evaluations.accuracy)
-        drifts = self._next_drifts(merged.adapter, replica, inputs)
-        record = {
-            "report": report.to_json(),
-            "aggregation_seconds": seconds,
-            "cpu_seconds": cpu_seconds,  # of training and aggregation, unless other processes did that work
-            "simulation": asdict(self._simulation_record(change_bytes(merged.base_changes), base, drifts)),
-            **asdict(evaluations),
-        }
-        for client_id, rank in sorted(shrunk.items()):
-            self.ask(SetRank(client_id, rank))
-        earlier = previous if state.known_rules.has_momentum and state.round else None
         self.checkpoint = replace(
             self.checkpoint,
             adapter=merged.adapter,
             base=base,
-            earlier=earlier,
-            drifts=drifts,
+            earlier=previous if state.known_rules.has_momentum and state.round else None,
+            drifts=self._next_drifts(merged.adapter, replica, inputs),
             positions={**self.checkpoint.positions, **self._positions},
             momenta=self._momenta,
         )
+        record = {
+            "report": report.to_json(),
+            "aggregation_seconds": seconds,
+            "cpu_seconds": cpu_seconds,  # of training and aggregation, unless other processes did that work
+            "simulation": asdict(self._simulation_record(change_bytes(merged.base_changes))),
+            **asdict(evaluations),
+        }
+        for client_id, rank in sorted(shrunk.items()):
+            self.ask(SetRank(client_id, rank))
         self.ask(Publish(command.number, command.attempt, digest, json.dumps(record), replica))
 
     def _merge(
@@ -382,27 +380,24 @@ class _RoundDriver(Driver):
         after = RoundTransfers(manifest, merged, replica, at.transfers) if self._transfers else merged
         return next_drifts(manifest, self._transfers or at.adapter, after, inputs)
 
-    def _simulation_record(self, newest_change_bytes: int, base: BaseChange, drifts: Drifts) -> "SimulatedRecord":
+    def _simulation_record(self, newest_change_bytes: int) -> "SimulatedRecord":
         return SimulatedRecord(
             download_bytes=self._download_bytes,
             upload_bytes=self._upload_bytes,
             newest_change_bytes=newest_change_bytes,
-            base_digest=digest_of(base_content(base)) if base else "",
             seconds=time.perf_counter() - self._started,
-            drifts_digest=digest_of(drifts_content(drifts)) if drifts else "",
-            momenta_digest=digest_of(momenta_content(self._momenta)) if self._momenta else "",
-            transfers_digest=digest_of(files.content) if (files := self.checkpoint.transfers) else "",
+            **{name: digest_of(content) for name, content in self.checkpoint.files()},
         )
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class SimulatedRecord:
     """The simulation's measurements, stored in a round's record next to the report."""
 
     download_bytes: int  # over all attempts of the round and all clients that fetched their task
     upload_bytes: int
     newest_change_bytes: int  # the size of this round's change to the base model
-    base_digest: str  # the digest of the accumulated base model change; empty if there is none
+    base_digest: str = ""  # the digest of the accumulated base model change; empty if there is none
     seconds: float  # wall-clock time on this machine; informational only
     drifts_digest: str = ""  # the digest of the clients' drifts for the next round; empty if there are none
     transfers_digest: str = ""  # likewise, of the TransferFiles

@@ -27,8 +27,8 @@ from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.event_codec import entry_of, event_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.lock import StateLock, lock_state_folder
-from raflora.simulation.engine.base_change import base_content, base_of
-from raflora.simulation.engine.drift import drifts_content, drifts_of, momenta_content, momenta_of
+from raflora.simulation.engine.base_change import base_of
+from raflora.simulation.engine.drift import drifts_of, momenta_of
 from raflora.simulation.engine.driver import Checkpoint, CheckpointUpdate
 from raflora.simulation.engine.traffic import BaseDownloads
 from raflora.simulation.engine.transfers import TransferFiles
@@ -121,14 +121,7 @@ class RunStore:
         """Make a round durable, and return its checkpoint. The blobs come first, then all events in one transaction."""
         checkpoint = advance.checkpoint
         keep = {self._blobs.put(encode(checkpoint.adapter)), checkpoint.state.earlier_digest}
-        if checkpoint.base:
-            keep.add(self._blobs.put(base_content(checkpoint.base)))
-        if checkpoint.drifts:
-            keep.add(self._blobs.put(drifts_content(checkpoint.drifts)))
-        if checkpoint.momenta:
-            keep.add(self._blobs.put(momenta_content(checkpoint.momenta)))
-        if checkpoint.transfers:
-            keep.add(self._blobs.put(checkpoint.transfers.content))
+        keep |= {self._blobs.put(content) for _, content in checkpoint.files()}
         entries = [
             entry_of(event, self._sequence + position, at)
             for position, (at, event) in enumerate(advance.events, start=1)
