@@ -50,25 +50,14 @@ class FinishedFederation:
     train_labels: Sequence[int] = ()  # of all clients' examples; without them no class prior is tried
 
 
-@dataclass(frozen=True)
-class _CandidateScores:
-    """Each candidate's scores on a client's validation split, followed by those on its test split."""
-
-    alone: ExampleScores | None  # None if its training diverged
-    together: ExampleScores
-    fine_tuned: ExampleScores
-    class_prior: ExampleScores | None  # None if the model or the task allows none
-
-
 def gains_of(
     key: RunKey, over: FinishedFederation, told: Callable[[int], None] = lambda _: None
 ) -> tuple[GainRow, ...]:
     """Return one row per client; `told` gets the number done. Raises NotFinite if the adapter cannot be encoded."""
     setup = over.setup
-    checkpoint = over.checkpoint
     # Sort by rank, so that the model changes rank as rarely as possible.
     clients = sorted(setup.population, key=lambda client: (client.rank, client.client_id))
-    last = AdapterDistributor(setup.manifest, checkpoint.adapter)
+    last = AdapterDistributor(setup.manifest, over.checkpoint.adapter)
     rows = []
     setup.work.put_base({})
     if setup.has_builtin_training and has_local_pass(setup.manifest.model.task, setup.manifest.recipe):
@@ -77,100 +66,15 @@ def gains_of(
             told(len(rows))
         return tuple(sorted(rows, key=lambda row: row.client))
     first = AdapterDistributor(setup.manifest, setup.manifest.first_adapter())
-    baselines = []
-    for done, client in enumerate(clients, start=1):
-        alone = _train_local_only(over, client, first.for_rank(client.rank))
-        baselines.append((alone, _best_baseline(over, client, first.for_rank(client.rank), alone)))
+    comparisons = [_Comparison(over, client) for client in clients]
+    for done, comparison in enumerate(comparisons, start=1):
+        comparison.train_baseline(first.for_rank(comparison.client.rank))
         told(done)
-    setup.work.put_base(checkpoint.base)
-    for client, (alone, judged) in zip(clients, baselines, strict=True):
-        received = last.for_rank(client.rank)
-        shifted = _with_class_prior(over, client, received)
-        # A closed-form head cannot be combined with the baseline's (worker/agent/personalization/training.py).
-        start, other = (shifted or received, None) if checkpoint.state.freezes_head else (received, alone)
-        scores = _CandidateScores(
-            alone=judged,
-            together=_score_examples(over, client, received),
-            fine_tuned=_score_examples(over, client, _personalize(over, client, start, other)),
-            class_prior=None if shifted is None else _score_examples(over, client, shifted),
-        )
-        rows.append(_row(key, client, scores))
+    setup.work.put_base(over.checkpoint.base)
+    for comparison in comparisons:
+        rows.append(comparison.row(key, last.for_rank(comparison.client.rank)))
         told(len(rows))
     return tuple(sorted(rows, key=lambda row: row.client))
-
-
-def _train_local_only(
-    finished: FinishedFederation, client: SimulatedClient, initial: ReceivedAdapter
-) -> ReceivedAdapter | None:
-    """Train the local-only adapter for the same number of steps, decaying the learning rate; None if it diverges."""
-    rounds = rounds_of(finished, client)
-    if not rounds:
-        return initial
-    last = local_only(fine_tuning_stage(rounds))
-    steps = last.plan.local_steps + sum(plan.local_steps for plan in rounds)
-    try:
-        return _trained(finished, client, initial, replace(last, plan=replace(last.plan, local_steps=steps)))
-    except Diverged:
-        return None
-
-
-def _best_baseline(
-    finished: FinishedFederation, client: SimulatedClient, initial: ReceivedAdapter, alone: ReceivedAdapter | None
-) -> ExampleScores | None:
-    """Return the scores of the local-only attempt that is best on the validation split (see baseline.py).
-
-    Return None if there is no attempt, because training diverged.
-    """
-    rounds = rounds_of(finished, client)
-    own = _with_own_head(finished, client, initial)
-    # Later attempts win ties, which a small or empty validation split makes common.
-    attempts = [each for each in (alone, own) if each is not None]
-    if attempts and rounds:
-        stage = extra_stage(rounds, client.num_examples, has_own_head=own is not None)
-        with suppress(Diverged):
-            attempts.append(_trained(finished, client, attempts[-1], stage))
-    scores = [_score_examples(finished, client, each) for each in reversed(attempts)]
-    return max(scores, key=lambda each: float(each.outcomes[: client.validation.size].sum()), default=None)
-
-
-def _with_own_head(
-    finished: FinishedFederation, client: SimulatedClient, initial: ReceivedAdapter
-) -> ReceivedAdapter | None:
-    """Return the untrained adapter with a head computed from the client's records, or None if there is none."""
-    manifest = finished.setup.manifest
-    work = finished.setup.work
-    layer = own_head_layer(manifest.spec, len(manifest.model.labels), manifest.model.task)
-    if layer is None or not isinstance(work, StatisticsWork):
-        return None
-    statistics = work.collect(StatisticsTask(client, initial.adapter, layer, min_records=1))
-    adapter = with_own_head(initial.adapter, layer, statistics)
-    return None if adapter is None else replace(initial, adapter=adapter)
-
-
-def _with_class_prior(
-    finished: FinishedFederation, client: SimulatedClient, received: ReceivedAdapter
-) -> ReceivedAdapter | None:
-    """Return the received adapter with the client's class prior, or None if the model or the task allows none."""
-    manifest = finished.setup.manifest
-    if task_spec(manifest.model.task).target is not Target.CLASS or not len(finished.train_labels):
-        return None
-    labels = np.array([finished.train_labels[index] for index in client.train], np.int64)
-    counts = np.bincount(labels, minlength=len(manifest.model.labels))
-    is_closed_form = finished.checkpoint.state.freezes_head
-    shifted = with_class_prior(received.adapter, manifest.spec, counts.tolist(), has_closed_form_head=is_closed_form)
-    return None if shifted is None else replace(received, adapter=shifted)
-
-
-def _personalize(
-    finished: FinishedFederation, client: SimulatedClient, received: ReceivedAdapter, alone: ReceivedAdapter | None
-) -> ReceivedAdapter:
-    """Fine-tune on the client's own records and return the result, or the received adapter if training diverges."""
-    rounds = rounds_of(finished, client)
-    start = received if alone is None else replace(received, adapter=from_both(alone.adapter, received.adapter))
-    try:
-        return _trained(finished, client, start, fine_tuning_stage(rounds)) if rounds else received
-    except Diverged:
-        return received
 
 
 def rounds_of(finished: FinishedFederation, client: SimulatedClient) -> list[TrainingPlan]:
@@ -213,49 +117,111 @@ def gain_of_local_pass(
     )
 
 
-def _trained(
-    finished: FinishedFederation, client: SimulatedClient, start: ReceivedAdapter, stage: Stage
-) -> ReceivedAdapter:
-    """Train the adapter for one stage and return the result. Raises Diverged."""
-    manifest = finished.setup.manifest
-    task = LocalTask(
-        client=client,
-        adapter=start.adapter,
-        scaling=manifest.scaling(client.rank),
-        plan=stage.plan,
-        method=replace(manifest.aggregation.options, prune_penalty=0.0),  # pruning is useless after the last round
-        remainder=start.remainder,
-        decays=stage.decays,
-    )
-    return replace(start, adapter=finished.setup.work.train(task).adapter)
+class _Comparison:
+    """One client's candidates. The baseline needs the original base model, and the others the federation's."""
 
+    def __init__(self, finished: FinishedFederation, client: SimulatedClient) -> None:
+        self.client = client
+        self._manifest = finished.setup.manifest
+        self._work = finished.setup.work
+        self._labels = finished.train_labels
+        self._freezes_head = finished.checkpoint.state.freezes_head
+        self._rounds = rounds_of(finished, client)
+        self._alone: ReceivedAdapter | None = None  # None if its training diverged
+        self._baseline: ExampleScores | None = None  # None if there is no attempt, because training diverged
 
-def _score_examples(finished: FinishedFederation, client: SimulatedClient, received: ReceivedAdapter) -> ExampleScores:
-    """Score the client's validation split, then its test split. If evaluation diverges, every example scores 0."""
-    held_out = np.concatenate([client.validation, client.test])
-    scaling = finished.setup.manifest.scaling(client.rank)
-    try:
-        return finished.setup.work.judge(received.adapter, held_out, scaling=scaling, remainder=received.remainder)
-    except Diverged:
-        return ExampleScores(np.zeros(held_out.size), None)
+    def train_baseline(self, initial: ReceivedAdapter) -> None:
+        """Keep the scores of the local-only attempt that is best on the validation split (see baseline.py)."""
+        with suppress(Diverged):
+            self._alone = self._train_local_only(initial) if self._rounds else initial
+        own = self._with_own_head(initial)
+        # Later attempts win ties, which a small or empty validation split makes common.
+        attempts = [each for each in (self._alone, own) if each is not None]
+        if attempts and self._rounds:
+            stage = extra_stage(self._rounds, self.client.num_examples, has_own_head=own is not None)
+            with suppress(Diverged):
+                attempts.append(self._trained(attempts[-1], stage))
+        split = self.client.validation.size
+        scores = [self._scores(each) for each in reversed(attempts)]
+        self._baseline = max(scores, key=lambda each: float(each.outcomes[:split].sum()), default=None)
 
+    def row(self, key: RunKey, received: ReceivedAdapter) -> GainRow:
+        """Personalize the received adapter, choose on the validation split, and report on the test split."""
+        shifted = self._with_class_prior(received)
+        # A closed-form head cannot be combined with the baseline's (worker/agent/personalization/training.py).
+        start, other = (shifted or received, None) if self._freezes_head else (received, self._alone)
+        alone = [] if self._baseline is None else self._baseline.outcomes.tolist()
+        together = self._scores(received).outcomes.tolist()
+        personalized = self._scores(self._personalize(start, other))
+        fine_tuned = personalized.outcomes.tolist()
+        class_prior = [] if shifted is None else self._scores(shifted).outcomes.tolist()
+        split = self.client.validation.size
+        on_validation = Outcomes(alone[:split], together[:split], fine_tuned[:split], personalized.num_classes)
+        on_validation = with_better_personalization(on_validation, class_prior[:split])
+        home = class_prior if on_validation.personalization is Personalization.CLASS_PRIOR else fine_tuned
+        on_test = Outcomes(alone[split:], together[split:], home[split:])
+        return replace(
+            _gain_row(key, self.client, on_test, choose(on_validation)),
+            personalization=on_validation.personalization.value,
+            fine_tuned=_accuracy(fine_tuned[split:]),
+            class_prior=_accuracy(class_prior[split:]),
+        )
 
-def _row(key: RunKey, client: SimulatedClient, scores: _CandidateScores) -> GainRow:
-    split = client.validation.size
-    alone, together, fine_tuned, class_prior = (
-        [] if each is None else each.outcomes.tolist()
-        for each in (scores.alone, scores.together, scores.fine_tuned, scores.class_prior)
-    )
-    on_validation = Outcomes(alone[:split], together[:split], fine_tuned[:split], scores.fine_tuned.num_classes)
-    on_validation = with_better_personalization(on_validation, class_prior[:split])
-    home = class_prior if on_validation.personalization is Personalization.CLASS_PRIOR else fine_tuned
-    on_test = Outcomes(alone[split:], together[split:], home[split:])
-    return replace(
-        _gain_row(key, client, on_test, choose(on_validation)),
-        personalization=on_validation.personalization.value,
-        fine_tuned=_accuracy(fine_tuned[split:]),
-        class_prior=_accuracy(class_prior[split:]),
-    )
+    def _train_local_only(self, initial: ReceivedAdapter) -> ReceivedAdapter:
+        """Train the local-only adapter for the same number of steps, decaying the learning rate. Raises Diverged."""
+        last = local_only(fine_tuning_stage(self._rounds))
+        steps = last.plan.local_steps + sum(plan.local_steps for plan in self._rounds)
+        return self._trained(initial, replace(last, plan=replace(last.plan, local_steps=steps)))
+
+    def _with_own_head(self, initial: ReceivedAdapter) -> ReceivedAdapter | None:
+        """Return the untrained adapter with a head computed from the client's records, or None if there is none."""
+        model = self._manifest.model
+        layer = own_head_layer(self._manifest.spec, len(model.labels), model.task)
+        if layer is None or not isinstance(self._work, StatisticsWork):
+            return None
+        statistics = self._work.collect(StatisticsTask(self.client, initial.adapter, layer, min_records=1))
+        adapter = with_own_head(initial.adapter, layer, statistics)
+        return None if adapter is None else replace(initial, adapter=adapter)
+
+    def _with_class_prior(self, received: ReceivedAdapter) -> ReceivedAdapter | None:
+        """Return the received adapter with the client's class prior, or None if the model or the task allows none."""
+        manifest = self._manifest
+        if task_spec(manifest.model.task).target is not Target.CLASS or not len(self._labels):
+            return None
+        labels = np.array([self._labels[index] for index in self.client.train], np.int64)
+        counts = np.bincount(labels, minlength=len(manifest.model.labels)).tolist()
+        shifted = with_class_prior(received.adapter, manifest.spec, counts, has_closed_form_head=self._freezes_head)
+        return None if shifted is None else replace(received, adapter=shifted)
+
+    def _personalize(self, received: ReceivedAdapter, alone: ReceivedAdapter | None) -> ReceivedAdapter:
+        """Fine-tune on the client's records and return the result, or the received adapter if training diverges."""
+        start = received if alone is None else replace(received, adapter=from_both(alone.adapter, received.adapter))
+        try:
+            return self._trained(start, fine_tuning_stage(self._rounds)) if self._rounds else received
+        except Diverged:
+            return received
+
+    def _trained(self, start: ReceivedAdapter, stage: Stage) -> ReceivedAdapter:
+        """Train the adapter for one stage and return the result. Raises Diverged."""
+        task = LocalTask(
+            client=self.client,
+            adapter=start.adapter,
+            scaling=self._manifest.scaling(self.client.rank),
+            plan=stage.plan,
+            method=replace(self._manifest.aggregation.options, prune_penalty=0.0),  # useless after the last round
+            remainder=start.remainder,
+            decays=stage.decays,
+        )
+        return replace(start, adapter=self._work.train(task).adapter)
+
+    def _scores(self, received: ReceivedAdapter) -> ExampleScores:
+        """Score the client's validation split, then its test split. If evaluation diverges, every example scores 0."""
+        held_out = np.concatenate([self.client.validation, self.client.test])
+        scaling = self._manifest.scaling(self.client.rank)
+        try:
+            return self._work.judge(received.adapter, held_out, scaling=scaling, remainder=received.remainder)
+        except Diverged:
+            return ExampleScores(np.zeros(held_out.size), None)
 
 
 def _gain_row(key: RunKey, client: SimulatedClient, on_test: Outcomes, kept: Kept) -> GainRow:
