@@ -12,7 +12,13 @@ import numpy as np
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import seeded_generator
-from raflora.simulation.data.partition import Indices, dirichlet_partition, iid_partition, natural_partition, shard_partition
+from raflora.simulation.data.partition import (
+    Indices,
+    dirichlet_partition,
+    iid_partition,
+    natural_partition,
+    shard_partition,
+)
 from raflora.simulation.experiment import ClientsSection
 
 

@@ -22,11 +22,7 @@ from raflora.common.errors import ConfigError
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.tasks import CAUSAL_LM, Input, task_spec
 from raflora.simulation.data import digits
-from raflora.simulation.data.activation_cache import (
-    ActivationSource,
-    cached_activations,
-    with_cached_encoder,
-)
+from raflora.simulation.data.activation_cache import ActivationSource, cached_activations, with_cached_encoder
 from raflora.simulation.data.contents import CONTENTS_FILE, InputDigests, claim_contents, digest_of_examples
 from raflora.simulation.data.encoder import MINILM, features_of, load_encoder, minilm_folder, write_base
 from raflora.simulation.data.feature_files import EncodingCallback, Features

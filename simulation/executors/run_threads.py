@@ -17,14 +17,7 @@ import threadpoolctl
 
 from raflora.common.errors import RafloraError
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
-from raflora.simulation.clients.local_work import (
-    BaseChange,
-    Given,
-    LocalTask,
-    Result,
-    StatisticsTask,
-    SumTask,
-)
+from raflora.simulation.clients.local_work import BaseChange, Given, LocalTask, Result, StatisticsTask, SumTask
 from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.engine.run import RunResources, execute_run
 from raflora.simulation.executors.inputs import Input, inputs_of
