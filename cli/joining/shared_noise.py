@@ -15,10 +15,10 @@ from raflora.worker.policy_config import PrivacyPolicy
 _SHARED_NOISE = "policy.privacy.shared_noise"
 
 
-def is_new_consent(config: WorkerConfig, earlier: Mapping[str, str]) -> bool:
-    """Return whether the site begins to share its noise. `earlier` has its settings file's TOML values by key."""
+def is_new_consent(config: WorkerConfig, earlier: Mapping[str, object]) -> bool:
+    """Return whether the site begins to share its noise. `earlier` has its settings file's values by key."""
     budget = config.policy.privacy
-    return budget is not None and budget.shared_noise and earlier.get(_SHARED_NOISE) != "true"
+    return budget is not None and budget.shared_noise and not earlier.get(_SHARED_NOISE)
 
 
 def check_pinned_keys(config: WorkerConfig) -> None:
