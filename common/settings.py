@@ -334,8 +334,9 @@ def configure_cpu_kernels() -> None:
     """
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     # torch keeps a compiled bfloat16 kernel for each of 1,024 batch shapes, although few shapes ever recur.
+    # A pass needs dozens, which a smaller cache would compile again for each layer.
     for cache in ("ONEDNN_PRIMITIVE_CACHE_CAPACITY", "LRU_CACHE_CAPACITY"):
-        os.environ.setdefault(cache, "16")
+        os.environ.setdefault(cache, "128")
 
 
 def disable_native_jit() -> None:
