@@ -337,7 +337,7 @@ def test_the_content_and_not_the_name_says_how_a_file_is_compressed(tmp_path: Pa
     assert [pairs(path) for path in tmp_path.iterdir()] == [[("hi", "card")]] * 2
 
 
-@pytest.mark.parametrize("start", [gzip.compress(b"")[:10], b"\x28\xb5\x2f\xfd", b"\xfd7zXZ\0"])
+@pytest.mark.parametrize("start", [gzip.compress(b"", mtime=0)[:10], b"\x28\xb5\x2f\xfd", b"\xfd7zXZ\0"])
 def test_a_corrupt_compressed_file_is_reported(tmp_path: Path, start: bytes) -> None:
     (tmp_path / "a.csv").write_bytes(start + b"\xff" * 99)
     with pytest.raises(DataError, match=r"a\.csv: cannot be decompressed"):
