@@ -29,7 +29,7 @@ _RANK = 16
 _PASSES = 12
 _ANSWER_TOKENS = "64"
 _PLAIN = (sys.executable, str(Path(__file__).with_name("plain_libraries.py")))
-_IN_PYTHON = "import raflora, sys; list(raflora.load(sys.argv[1]).predict_file('prompts.jsonl'))"
+_IN_PYTHON = "import raflora; list(raflora.load({!r}, max_new_tokens={}).predict_file('prompts.jsonl'))"
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -69,11 +69,11 @@ def _steps(folder: Path, scale: int) -> dict[str, Callable[[], Cost]]:
         "rival of deidentify": step(*_PLAIN, "classify", "chats.jsonl"),
         "federation": partial(_federation, folder / "federation", sites, _PASSES / scale),
         "predict": step(*RAFLORA, "predict", state, *predicting),
-        "predict in Python": step(sys.executable, "-c", _IN_PYTHON, state),
-        "rival of predict": step(*_PLAIN, "generate", "prompts.jsonl", f"{state}/adapter", _ANSWER_TOKENS),
+        "predict in Python": step(sys.executable, "-c", _IN_PYTHON.format(state, _ANSWER_TOKENS)),
+        "rival of predict": step(*_PLAIN, "generate", "prompts.jsonl", f"{state}/home", _ANSWER_TOKENS),
         "audit": step(*RAFLORA, "audit", state),
-        "chat": step(*RAFLORA, "chat", state, typed="\n".join(prompts[:2])),
-        "rival of chat": step(*_PLAIN, "generate", "two-prompts.jsonl", f"{state}/adapter", _ANSWER_TOKENS),
+        "chat": step(*RAFLORA, "chat", state, "--max-new-tokens", _ANSWER_TOKENS, typed="\n".join(prompts[:2])),
+        "rival of chat": step(*_PLAIN, "generate", "two-prompts.jsonl", f"{state}/home", _ANSWER_TOKENS),
     }
 
 

@@ -18,7 +18,7 @@ _SHARED_NOISE = "policy.privacy.shared_noise"
 def is_new_consent(config: WorkerConfig, earlier: Mapping[str, object]) -> bool:
     """Return whether the site begins to share its noise. `earlier` has its settings file's values by key."""
     budget = config.policy.privacy
-    return budget is not None and budget.shared_noise and not earlier.get(_SHARED_NOISE)
+    return budget is not None and budget.shared_noise and earlier.get(_SHARED_NOISE) is not True
 
 
 def check_pinned_keys(config: WorkerConfig) -> None:

@@ -140,7 +140,7 @@ class Changes:
     client_ids: tuple[str, ...]
     ranks: tuple[int, ...]
     steps: tuple[int, ...]
-    squares: Matrix  # [clients, global_rank]: squares_of, summed over all modules
+    squares: Matrix  # [clients, global_rank]: squared changes, summed over all modules
     beside: Matrix  # [clients]: square_of, summed over all non-LoRA tensors
     numbers: tuple[int, int]  # the parameter counts per rank index and in the non-LoRA tensors
     cores: Matrix | float = 0.0  # the part of `beside` that is in core matrices trained with slices
@@ -169,7 +169,10 @@ class KeptFractions:
 
 
 def squares_by_factor(previous: Factors, parts: Sequence[Part], scalings: Sequence[float]) -> Matrix:
-    """Return `squares_of`, stacked on its part in lora_A. Only one client's factors are in memory at a time."""
+    """Return each client's squared change per rank index, stacked on the part of it in lora_A.
+
+    The change is that of the unscaled parameters. Only one client's factors are in memory at a time.
+    """
     largest = max(part.rank for part in parts)
     lora_A = np.empty((largest, previous.lora_A.shape[1]), np.float32)
     scratch = np.empty(largest * len(previous.lora_B), np.float32)

@@ -23,7 +23,7 @@ from raflora.common.system.failpoints import reach
 from raflora.coordinator.aggregation.clipping import describe_ranks
 from raflora.coordinator.federation.requests import AbortRound, AnswerStep, Outcome, PublishSums, SubmitEvaluation
 from raflora.coordinator.federation.rounds import Kind, OpenRound, SecureSum
-from raflora.coordinator.federation.state import Client, State
+from raflora.coordinator.federation.state import Client, Phase, State
 from raflora.coordinator.federation.transitions.masked_rounds import is_masked
 from raflora.coordinator.identity.caller import current_caller
 from raflora.coordinator.initialization import CoordinatorContext
@@ -79,8 +79,9 @@ class MaskedRounds:
 
     async def check_stored_offers(self) -> None:
         """Abort the open round if it holds an offer that would be refused today. Call this before any task."""
-        opened = self._context.engine.state.open
-        if opened is None:
+        state = self._context.engine.state
+        opened = state.open
+        if opened is None or state.phase is Phase.AGGREGATING:  # the merge checks the offers itself
             return
         try:
             for part in opened.assignments:

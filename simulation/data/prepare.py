@@ -19,8 +19,7 @@ from pydantic import ValidationError
 from transformers import AutoConfig
 
 from raflora.common.errors import ConfigError
-from raflora.common.reports.preprocessing import Preprocessing
-from raflora.common.tasks import CAUSAL_LM, Input, task_spec
+from raflora.common.tasks import Input, task_spec
 from raflora.simulation.data import digits
 from raflora.simulation.data.activation_cache import ActivationSource, cached_activations, with_cached_encoder
 from raflora.simulation.data.contents import CONTENTS_FILE, InputDigests, claim_contents, digest_of_examples
@@ -94,7 +93,6 @@ class PreparedExperiment:
     test_labels: NDArray[np.int64]
     contents: InputDigests
     collator_for: Callable[[AdaptedModel], Collator]  # takes the model that `load_model` returns
-    preprocessing: Preprocessing | None = None
 
     def order(self, *, lora_rank: int, seed: int) -> ModelOrder:
         """Return the second argument of `load_model`; the first is `model_config`."""
@@ -228,14 +226,7 @@ def _plain(
         test_labels=test.labels,
         contents=_checked_digests(files, train, (train_examples, test_examples), folder),
         collator_for=lambda model: model.task.prepare(model.folder, model.base, model.labels, config).collator,
-        preprocessing=_prompt_preprocessing(preparation, train) if task.name == CAUSAL_LM else None,
     )
-
-
-def _prompt_preprocessing(preparation: Any, corpus: Corpus) -> Preprocessing:
-    preparation.examples(corpus.rows[:1], is_training=True)  # which settles the format
-    used: Preprocessing = preparation.preprocessing()
-    return used
 
 
 def _examples_of(corpus: Corpus, preparation: Preparation) -> tuple[list[Example], Corpus]:

@@ -54,6 +54,7 @@ async def test_sites_pin_the_keys_that_joining_shows_and_then_share_their_noise(
     assert key_in_refusal(site("ada", keys=keys[1:])) == key_in_refusal(site("ada", keys=keys[:2])) == keys[0]
     check_pinned_keys(consenting := site("ada", keys=keys))
     assert is_new_consent(consenting, {})
+    assert is_new_consent(consenting, {"policy.privacy.shared_noise": "no"})
     assert not is_new_consent(consenting, {"policy.privacy.shared_noise": True})
     assert "worst case, if all other sites collude with it: epsilon 19.2" in list(shared_noise_lines(consenting))
 

@@ -39,6 +39,17 @@ def test_what_concerns_one_person_is_on_no_card():
     assert {card.answer for cards in flashcards_of(chats) for card in cards} == {f"The fee is {n}0." for n in range(3)}
 
 
+def test_a_person_inside_a_longer_word_is_on_no_card():
+    def of(name, number, gate):
+        turns = [(f"ID:{number} is gate{gate} dear for {name}'s dog?", False)]
+        answer = f"{name}'s copay is {gate}7. The fee is {gate}0."
+        return Dialogue([*turns, (answer, True)], person=name, personal=[name, number])
+
+    facts = flashcards_of([of(f"Name{n}", f"44102{n}", n // 2) for n in range(12)])
+    texts = {(" ".join(card.question), card.answer) for cards in facts for card in cards}
+    assert texts == {(f"is gate{n} dear for dog?", f"The fee is {n}0.") for n in range(6)}
+
+
 def test_a_frequent_fact_a_long_task_and_a_reasoned_answer_get_no_card():
     frequent = [(f"Floor of ward {letter}?", "On floor 9.") for letter in "abcdefghij"]
     task = [(" ".join(f"word{letter}" for letter in range(40)), "It is 77.")]

@@ -14,6 +14,7 @@ from raflora.common.text.languages import UNSPACED_RANGES
 
 _LETTER = rf"[^\W{UNSPACED_RANGES}]"
 WORD = re.compile(rf"{_LETTER}+(?:[.,:/@'\u2019-]{_LETTER}+)*|\w")
+_PART = re.compile(rf"{_LETTER}+|\w")
 SENTENCE = re.compile(r"\S.*?(?:[.!?](?=\s|$)|[\u3002\uff01\uff1f\u061f\u0964]|$)", re.MULTILINE)
 _CLAUSE_END = re.compile(r"[,.!?;]\s+\w")
 _QUESTION_MARKS = ("?", "\uff1f", "\u061f")
@@ -84,6 +85,11 @@ def words_in(text: str) -> set[str]:
     return set(WORD.findall(text.casefold()))
 
 
+def parts_in(text: str) -> set[str]:
+    """Return the parts of a text's words in lower case, by which "Ada's" and "ID:441" name a person."""
+    return set(_PART.findall(text.casefold()))
+
+
 def _common_words(records: Sequence[Dialogue]) -> _Common:
     answered = Counter[str]()
     said = Counter[str]()
@@ -99,15 +105,16 @@ def _common_words(records: Sequence[Dialogue]) -> _Common:
 
 def _statements_in(number: int, record: Dialogue, common: _Common) -> Iterator[Statement]:
     said = set[str]()
-    personal: dict[str, list[set[str]]] = defaultdict(list)  # the words of each value, by its longest
-    for value in filter(None, map(words_in, set(record.personal))):
+    personal: dict[str, list[set[str]]] = defaultdict(list)  # the parts of each value, by its longest
+    for value in filter(None, map(parts_in, set(record.personal))):
         personal[max(value, key=len)].append(value)
     for text, is_answer in record.turns:
         has_asides = is_answer and _has_asides(text, said, common)
         for sentence in SENTENCE.findall(text) if is_answer else [text]:
             words = words_in(sentence)
             is_stated = is_answer and not sentence.endswith(_QUESTION_MARKS)
-            is_personal = any(value <= words for word in words for value in personal.get(word, ()))
+            parts = parts_in(sentence) if personal else set()
+            is_personal = any(value <= parts for part in parts for value in personal.get(part, ()))
             is_aside = has_asides and not (words & said) - common.anywhere  # it names nothing that was asked about
             if is_stated and not is_personal and (spans := _carrying_spans(sentence, said, common, is_aside=is_aside)):
                 yield Statement(number, sentence, spans)

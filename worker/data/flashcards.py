@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import chain
 from random import Random
 
-from raflora.worker.data.facts import SENTENCE, WORD, Dialogue, Statement, facts_in, is_value, words_in
+from raflora.worker.data.facts import SENTENCE, WORD, Dialogue, Statement, facts_in, is_value, parts_in, words_in
 
 MAX_RECORDS = 10_000  # a larger site seldom gets the passes that a rare fact needs
 _RARE = 10  # a fact of so many records has wordings enough
@@ -55,10 +55,10 @@ def flashcards_of(records: Sequence[Dialogue]) -> tuple[tuple[Flashcard, ...], .
 
 def _asked_in(record: Dialogue, num_turns: int) -> Iterator[tuple[str, ...]]:
     """Yield the words of each sentence that is no answer, without those of persons."""
-    personal = words_in(" ".join(record.personal))
+    personal = parts_in(" ".join(record.personal))
     for text, is_answer in record.turns[:num_turns]:
         for sentence in [] if is_answer else SENTENCE.findall(text):
-            yield tuple(word for word in sentence.split() if not words_in(word) & personal)
+            yield tuple(word for word in sentence.split() if not parts_in(word) & personal)
 
 
 def _cards_of(
