@@ -38,7 +38,7 @@ def event_of(entry: Entry) -> Event:
     try:
         event = kind.validate_json(entry.body, extra="forbid")
     except ValidationError as error:
-        raise CorruptStore(f"journal entry {entry.sequence}: not a {entry.kind} {_describe_mismatch(error)}") from None
+        raise CorruptStore(f"journal entry {entry.sequence}: {_describe_mismatch(error, entry.kind)}") from None
     return migrate.current_event(event)
 
 
@@ -56,13 +56,15 @@ def state_of(snapshot: str) -> State:
     try:
         state = _STATE.validate_json(snapshot, extra="forbid")
     except ValidationError as error:
-        raise CorruptStore(f"journal snapshot: not a state {_describe_mismatch(error)}") from None
+        raise CorruptStore(f"journal snapshot: {_describe_mismatch(error, 'state')}") from None
     return migrate.current_state(state)
 
 
-def _describe_mismatch(error: ValidationError) -> str:
+def _describe_mismatch(error: ValidationError, kind: str) -> str:
     """Describe a validation error. The checksum was correct, so another version must have written the data."""
     first = error.errors(include_url=False)[0]
-    where = ".".join(map(str, first["loc"]))
-    problem = f"unknown field {first['loc'][-1]!r}" if first["type"] == "unexpected_keyword_argument" else first["msg"]
-    return f"that this version can read ({where}: {problem}); run the newer version that wrote it"
+    if first["type"] == "unexpected_keyword_argument":
+        problem = f"unknown field {first['loc'][-1]!r}"
+    else:
+        problem = f"not a {kind} that this version can read ({'.'.join(map(str, first['loc']))}: {first['msg']})"
+    return f"{problem}; run the newer version that wrote it"

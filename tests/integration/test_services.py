@@ -385,13 +385,13 @@ async def test_a_bad_spec_file_is_reported_as_a_config_error(tmp_path: Path, spe
 
 async def test_the_status_names_the_workers_that_are_older_than_the_coordinator(tmp_path: Path) -> None:
     async with serving(config_of(tmp_path)) as address, observing(address) as observer:
-        for name, version in (("ada", "0.1.0"), ("bob", software_version())):
+        for name, version in (("ada", "0.11.0"), ("bob", software_version())):
             client = NumpyClient(address, name, 2)
             await client.rpc.close()
             client.rpc = CoordinatorClient(CoordinatorAddress(address=address), Credentials(name, "key", version))
             await client.join()
             await client.rpc.close()
         status = await observer.see()
-        assert list(status.client_versions) == ["0.1.0", software_version()]
+        assert list(status.client_versions) == ["0.11.0", software_version()]
         assert list(status.outdated_clients) == ["ada"]
         assert "(to upgrade: ada)" in traffic_line(status).plain
