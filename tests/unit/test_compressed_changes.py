@@ -158,7 +158,7 @@ def test_the_status_warns_if_the_largest_sites_drop_out_of_a_narrow_sum(tmp_path
     result = apply_sum(previous, mean_change(inputs, SPEC, 2), options, (2,), None)
     record = RoundRecord(1, 1, "", 0, 0, 0, (), MergedRound(result.adapter, "", result.report, 0.0).to_json())
     assert any("coarsely rounded in round 1" in each.sentence for each in training_warnings([record], options)) == warns
-    assert ("has_coarse_sum" in record.report_json) == warns
+    assert ('"has_coarse_sum": true' in record.report_json) == warns
 
 
 def test_a_bound_that_is_too_small_shortens_a_change_and_says_so():

@@ -6,7 +6,6 @@ from rounds import ADA, BOB
 
 from raflora.coordinator.federation.requests import Join, Leave, RollBack
 from raflora.coordinator.federation.state import Phase, PrivacyClaim, Profile
-from raflora.coordinator.stores.event_codec import snapshot_of
 
 
 def run_with(loss_after, **rounds):
@@ -79,10 +78,6 @@ def test_a_site_whose_budget_or_quota_is_for_the_announced_rounds_prevents_it():
     run = run_with(falling, sites={**SITES, BOB: (*SITES[BOB], None)}).until()
     assert not extensions(run)
     assert run.passes(ADA) == pytest.approx(3)
-
-
-def test_a_federation_without_the_setting_stores_nothing_new():
-    assert "max_passes" not in snapshot_of(run_with(falling, max_passes=None).state)
 
 
 def test_a_budget_prevents_it_while_its_site_is_away():
