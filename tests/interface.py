@@ -16,6 +16,8 @@ def interface():
                 above = {level: text for level, text in above.items() if 1 < level < len(heading[1])}
                 above[len(heading[1])] = heading[2].replace("`", "")
                 names = found.setdefault(" / ".join(above.values()), set())
+            elif alias := re.fullmatch(r"`(.*)` is an alias\.", line):
+                found[alias[1]] = names
             elif line.startswith("| `"):
                 names.update(name.split()[0] for name in re.findall(r"`([^`]+)`", line.split(" | ")[0]))
     return found

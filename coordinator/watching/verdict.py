@@ -11,7 +11,6 @@ from itertools import compress
 from math import ceil, isnan, sqrt
 
 from raflora.common.modes import Protection
-from raflora.common.reports.answer_scores import EXACT_MATCH
 from raflora.common.telemetry.metric_names import LOSS, WHOLE_ANSWERS
 from raflora.coordinator.federation.explain import has_paused_for_divergence
 from raflora.coordinator.federation.learning import improvement_is_known, unfinished_learning
@@ -28,7 +27,7 @@ from raflora.coordinator.federation.scores import (
 )
 from raflora.coordinator.federation.state import RECENT_ROUNDS, State
 from raflora.coordinator.global_adapter.merging import train_loss_of
-from raflora.coordinator.watching.main_score import answer_scores, score_in
+from raflora.coordinator.watching.main_score import score_in
 from raflora.coordinator.watching.participation_words import named_sites
 from raflora.coordinator.watching.private_quality import noised_score
 from raflora.coordinator.watching.quality import counted_round, knowledge_in
@@ -130,8 +129,6 @@ def ended_too_early(state: State) -> Verdict | None:
 
 def _is_all_right(state: State) -> bool:
     """Return whether every test record is answered right, so that a falling loss is no reason to train on."""
-    if any(each.rules.metric == EXACT_MATCH and each.estimate.value >= 1 for each in answer_scores(state)[:1]):
-        return True
     last = state.newest_evaluated
     shares = (replace(state.known_rules.stopping, metric=name) for name in ("accuracy", WHOLE_ANSWERS))
     return last is not None and any(counted_value(last, rules) >= 1 for rules in shares)

@@ -177,6 +177,12 @@ def test_the_best_adapter_and_the_early_stop_are_what_a_small_model_finds(
     stops_of(steps, stopping, every)
 
 
+def test_right_answers_that_are_scored_after_the_run_do_not_change_its_verdict() -> None:
+    silent, scored = (Step({"ada": {}, "bob": told}, "here", None) for told in ({}, {"accuracy": 0.25}))
+    rules = StoppingRules(metric="accuracy", is_larger_better=True)
+    assert stops_of([*[silent] * 3, *[scored] * 3, silent], rules, 1).state.scorings
+
+
 def test_the_generated_steps_can_stop_early() -> None:
     """The property above is not vacuous: repeating the same evaluation stops a federation."""
     again = Step({client_id: {"accuracy": 0.5} for client_id in [*EVERYBODY, EVE]}, "here", None)

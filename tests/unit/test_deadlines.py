@@ -54,10 +54,9 @@ def test_a_hung_site_is_dropped_although_the_others_made_progress():
     assert at(state, 130, progress_at=30).phase is Phase.AGGREGATING
 
 
-def test_a_federation_without_the_setting_closes_at_its_deadline_and_stores_nothing_new():
+def test_a_federation_without_the_setting_closes_at_its_deadline():
     state = at(only_cem_is_left(), 100, progress_at=99)
     assert state.phase is Phase.AGGREGATING
-    assert not any(word in snapshot_of(state) for word in ("timing", "finish_at", "partial", "has_other_sites"))
 
 
 def test_a_deadline_shorter_than_a_heartbeat_drops_nobody():

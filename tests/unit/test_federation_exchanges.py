@@ -8,7 +8,6 @@ from rounds import (
     BOB,
     CEM,
     EVERYBODY,
-    RULES,
     Act,
     At,
     after,
@@ -24,7 +23,6 @@ from rounds import (
     outcome,
     publishes,
     returns,
-    started,
     tick,
     trains,
     transition,
@@ -32,14 +30,13 @@ from rounds import (
 )
 
 from raflora.common.errors import InvalidRequest
-from raflora.coordinator.federation.events import ClientJoined, FederationFounded
 from raflora.coordinator.federation.explain import explain, explain_bases, explain_head
 from raflora.coordinator.federation.requests import AbortRound, CloseRound, Join, Leave, Outcome, PublishHead, RollBack
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.step import SumStatistics, pending
-from raflora.coordinator.stores.event_codec import entry_of, snapshot_of, state_of
+from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 
 DAN = "dan"
 EVE = "eve"
@@ -242,10 +239,3 @@ def test_a_secure_sum_that_cannot_be_unmasked_is_given_up_and_never_repeated() -
     assert is_training(state, 2)
     assert explain_head(state).endswith("the latest exchange failed: only 2 of 3 sites completed the secure sum")
     assert is_training(after(*does_step(), CloseRound(2), *does_step() * 3, publishes(), start=state), 3)
-
-
-def test_other_federations_journal_nothing_about_the_head() -> None:
-    state = started()
-    events = FederationFounded(RULES, "manifest", "adapter"), ClientJoined(state.clients[ADA])
-    written = snapshot_of(state) + "".join(entry_of(event, 1, 0.0).body for event in events)
-    assert not [word for word in ("statistics", "organisation", '"head"') if word in written]

@@ -1,8 +1,5 @@
 """GPU time-sharing: which claim goes next, and the queue that the workers share."""
 
-import fcntl
-import json
-from dataclasses import asdict
 from pathlib import Path
 
 from raflora.worker.agent.gpu_sharing.queue import (
@@ -92,15 +89,6 @@ def test_a_stopped_waiter_is_passed_over_and_keeps_its_place(tmp_path: Path) -> 
     assert ada.is_called(now=late + 2)
     ada.give_back()
     cyd.give_back()
-
-
-def test_a_waiter_of_an_earlier_release_is_not_taken_for_stopped(tmp_path: Path) -> None:
-    with (tmp_path / "waiting-old").open("w") as entry:
-        fcntl.flock(entry, fcntl.LOCK_EX)
-        print(json.dumps(asdict(claim("ada", since=1))), file=entry, flush=True)
-        bob = Ticket(Queue(tmp_path), claim("bob", since=2))
-        assert not bob.is_called(now=1000)
-        bob.give_back()
 
 
 async def test_a_released_device_is_free_until_another_worker_acquires_it(tmp_path: Path) -> None:

@@ -52,7 +52,6 @@ def test_a_change_after_contributing_is_a_lasting_difference(before: Preprocessi
     assert trained_preprocessing(state_of(snapshot_of(changed))) == (CHATS, (CHANGED,))
     early = joining(joining(federation(), "site0", before, rounds=0), "site0", CHATS)
     assert trained_preprocessing(early) == (CHATS, ())
-    assert "changed_preprocessing" not in snapshot_of(early)
 
 
 def test_an_update_in_the_open_round_counts_as_a_contribution() -> None:

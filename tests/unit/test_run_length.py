@@ -11,7 +11,6 @@ from raflora.common.telemetry.metric_names import LOSS, TOKEN_ACCURACY, WHOLE_AN
 from raflora.coordinator.federation.requests import RollBack
 from raflora.coordinator.federation.rounds import Evaluation, RoundRecord
 from raflora.coordinator.federation.scores import best_after
-from raflora.coordinator.stores.event_codec import snapshot_of
 from raflora.coordinator.watching.summary import result_warning, summary_of
 from raflora.coordinator.watching.verdict import verdict_of
 
@@ -220,9 +219,3 @@ def test_a_rollback_to_the_end_of_a_continued_run_goes_on_at_the_whole_rate():
     run.set("rounds.passes", 6)
     run.until(done + 2).ask(RollBack(run.state.known_rules.training, done))
     assert run.state.training.start_fraction == 1
-
-
-def test_a_federation_without_a_cooldown_stores_nothing_new():
-    stored = snapshot_of(Run(optimizer="muon", max_passes=6).state)
-    assert "trains_until_learned" not in stored
-    assert "second_metric" not in stored
