@@ -7,8 +7,8 @@ every second one, including the smallest, has an eighth of the global rank. An a
   pooled RATE       one machine with all records at the global rank, with AdamW
   alone RATE        each site with its own records at its own rank, with AdamW
   alone-muon RATE   the same with the default's slice, core and Muon, like a worker's local-only baseline
-  default           what `raflora init` writes, then each site's local pass and its choice, without the baseline
-  fedavg RATE       the mean of factors at the smallest rank, then the same local pass
+  default           what `raflora init` writes, then each site's local pass, its local-only baseline and its choice
+  fedavg RATE       the mean of factors at the smallest rank, then the same local pass, without the baseline
 
 A baseline takes the steps of three passes and of a local pass. With a number of passes after its rate, it takes those,
 and keeps the best of eight checkpoints by the validation loss. The last two arms take the words of testbed_runs.py,
@@ -57,6 +57,7 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     untrained,
 )
 from raflora.worker.agent.personalization.recipe import Stage
+from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.trainer.quiet import silence_libraries
 
 _SIZE_RATIO = 10
@@ -147,19 +148,22 @@ def _federated(bed: Testbed, kind: str, words: Sequence[str]) -> dict[str, Any]:
         rounds = rounds_of(finished, site)
         planned = plan_for(rounds if kind == "default" else [default.plan(1, "")], site.num_examples)
         sites[site.client_id] = {
-            **_personalized(bed, site, received, planned.own),
+            **_personalized(bed, site, received, planned.own, planned.alone if kind == "default" else None),
             "federated_steps": sum(plan.local_steps for plan in rounds),
         }
     return {**_costs(finished.checkpoint.state), "sites": sites}
 
 
-def _personalized(bed: Testbed, site: SimulatedClient, received: SiteAdapter, stage: Stage) -> dict[str, Any]:
+def _personalized(
+    bed: Testbed, site: SimulatedClient, received: SiteAdapter, stage: Stage, alone: Stage | None
+) -> dict[str, Any]:
     few = site.validation[: max(_MIN_CHOOSING, ceil(_CHOOSING_SHARE * site.num_examples))]
     local = SimulatedSite(bed.work, replace(site, validation=few), uses_flashcards=True)
-    choice, found = local.personalize(received, stage, None)
+    choice, found = local.personalize(received, stage, alone)
     return {
         **_figures(bed, site, found[choice.kept]),
         "global": _figures(bed, site, received),
+        "alone": _figures(bed, site, found[Kept.ALONE]) if Kept.ALONE in found else None,
         "kept": choice.kept,
         "fraction": choice.fraction,
         "pass_steps": stage.plan.local_steps,
