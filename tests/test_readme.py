@@ -192,9 +192,9 @@ def small_budget_rows():
         (RESULTS, "Data", learned_rows),
         (RESULTS, "A site's records", request_rows),
         (BENCHMARKS, "Run", continued_rows),
-        (RESULTS, "Model and training", gain_rows),
+        (BENCHMARKS, "Model and training", gain_rows),
         (RESULTS, "Protection", private_language_rows),
-        (RESULTS, "Protection, task and metric", privacy_rows),
+        (BENCHMARKS, "Protection, task and metric", privacy_rows),
         (BENCHMARKS, "Model, sites and metric", small_rows),
         (BENCHMARKS, "Sites of the vision-language model", vision_rows),
         (BENCHMARKS, "Epsilon", small_budget_rows),
@@ -210,6 +210,6 @@ def test_the_readme_has_the_figures_of_the_results():
     assert f"{own:.0f} % of the questions on its own facts and {others:.0f} % of those on the" in readme
     assert f"recites {numbers:.0f} % of the patients' numbers" in readme
     assert f"keeps only {general:.0f} % of the base model's general answers" in readme
-    (real,) = (row for row in rows_in("facts.jsonl") if row["arm"] == DEFAULT)
+    (real,) = (row for row in rows_in("facts.jsonl") if (row["source"], row["arm"]) == ("clinics", DEFAULT))
     assert ["Cleared at this site" in line for (line,) in real["tests"].values()] == [True] * 3
     assert f"worst ends {100 * (max(ratios_to_alone()) - 1):.0f} % above" in readme

@@ -72,6 +72,7 @@ from raflora.worker.policy_config import PrivacyPolicy
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.readers.spool import spooled
+from raflora.worker.scoring.known_answers import read_questions
 from raflora.worker.site_state.egress import has_sent_results
 from raflora.worker.site_state.split_rule import read_rule
 from raflora.worker.trainer_protocol import Preview, Previewed
@@ -238,6 +239,8 @@ def record_lines(
     config = site.data
     source, _ = sources_of(config, task, read_rule(site.state_dir))
     try:
+        if config.questions:
+            read_questions(config.questions)
         if source is None or source.layout is Layout.HUB:
             return None, []
         progress_log.setLevel("INFO")

@@ -87,7 +87,7 @@ def quality_of(state: State, evaluated: MainScore, *, has_head: bool) -> Answer:
         advice = f"A score needs at least {MIN_TEST_RECORDS}. Sites add test records with `data.test`."
         final = _TOO_FEW_ANSWERS if answer_scores(state) else " ".join(_without_answer_scores(state))
         reasons = tuple(filter(None, (_source(state, score), advice, final)))
-        return Answer("Too few test records to judge", reasons, more=more)
+        return Answer("Too few test records for a score", reasons, more=more)
     sites = site_scores(state, score)
     headline = _headline(score)
     doubts = [*_doubts(score), *_worst_site(state, score, sites), *_caveats(state, score), *_prompt_parts(state)]

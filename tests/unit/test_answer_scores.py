@@ -249,7 +249,7 @@ def test_the_status_says_why_a_secure_sum_of_answer_scores_cannot_come(num_round
 def test_a_status_with_too_few_test_records_also_says_that_no_site_scores_answers():
     state = started(num_rounds=1, evaluate_every=1, stopping=StoppingRules("eval_loss", False), scores_answers=True)
     found = quality(answered(after(*one_round(), start=state), Evaluation(2, {"eval_loss": 1.0})))
-    assert found.headline == "Too few test records to judge"
+    assert found.headline == "Too few test records for a score"
     assert found.details[-1].startswith("The generated answers have no score: no site can score them. At ada, bob")
     assert f"policy.{ANSWER_SUMS.setting}" in found.details[-1]
 

@@ -270,7 +270,7 @@ def test_the_sites_of_a_language_model_are_sent_to_the_test_that_asks_for_identi
 @pytest.mark.parametrize(("records", "warns"), [(2, True), (100, False)])
 def test_a_score_on_few_records_has_a_warning(records: int, warns: bool) -> None:
     found = summary(finished("eval_loss", 3.0, 1.5, is_larger_better=False, records=records))
-    assert (found.quality.headline == "Too few test records to judge") == warns
+    assert (found.quality.headline == "Too few test records for a score") == warns
     assert ("improv" in f"{found.quality} {found.next_step}") != warns
 
 

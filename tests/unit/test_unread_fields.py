@@ -52,6 +52,12 @@ def shown(config):
     return "\n".join(line for line in record_lines(config, TASK, (), may_group=True)[1] if line.startswith("!"))
 
 
+def test_a_table_of_questions_without_answers_is_refused_before_joining(site, tmp_path):
+    (tmp_path / "questions.csv").write_text("question\nWhat does it cost?\n")
+    with pytest.raises(ConfigError, match=r"data\.questions needs two"):
+        shown(site(chat, questions=tmp_path / "questions.csv"))
+
+
 def loaded(config):
     return load_data(config.data, UNPREPARED, seed=0, offline=True, task=TASK)
 
