@@ -1,5 +1,7 @@
-# The targets that people and CI call. `make` lists them. They need only python3, make and git.
-PYTHON ?= python3
+# The targets that people and CI call. `make` lists them. They need only Python, make and git.
+# Ray and the pinned torch have no build for a newer Python than the one in .python-version.
+PYTHON_VERSION := $(shell cat .python-version)
+PYTHON ?= python$(PYTHON_VERSION)
 VENV := .venv
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
@@ -23,12 +25,12 @@ COMPILE := $(BIN)/python -m compileall -q -x '$(RARELY_IMPORTED)'
 # torch comes first and pinned: a loose requirement would let pip look at several builds of gigabytes each.
 # pip compiles one module after the other, and that is half of the work here; compileall does it on every core,
 # and begins with torch while pip resolves the rest.
-$(INSTALLED): pyproject.toml constraints.txt
-	@command -v $(PYTHON) >/dev/null || { echo "There is no $(PYTHON). Install Python 3.11 or newer, or name one: make setup PYTHON=/path/to/python" >&2; exit 1; }
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "$(PYTHON) is $$($(PYTHON) --version 2>&1); Python 3.11 or newer is needed. Name one: make setup PYTHON=/path/to/python" >&2; exit 1; }
-	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { echo "$(PYTHON) cannot make virtual environments. On Debian or Ubuntu: apt-get install python3-venv" >&2; exit 1; }
+$(INSTALLED): pyproject.toml constraints.txt .python-version
+	@command -v $(PYTHON) >/dev/null || { echo "There is no $(PYTHON). Install Python $(PYTHON_VERSION), or name it: make setup PYTHON=/path/to/python" >&2; exit 1; }
+	@$(PYTHON) --version | grep -qF 'Python $(PYTHON_VERSION).' || { echo "$(PYTHON) is $$($(PYTHON) --version 2>&1); Python $(PYTHON_VERSION) is needed. Name it: make setup PYTHON=/path/to/python" >&2; exit 1; }
+	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { echo "$(PYTHON) cannot make virtual environments. On Debian or Ubuntu: apt-get install python$(PYTHON_VERSION)-venv" >&2; exit 1; }
 	@echo "Making $(VENV) and installing into it (some minutes the first time): torch ..."
-	@$(PYTHON) -m venv $(VENV)
+	@$(VENV)/bin/python --version 2>/dev/null | grep -qF 'Python $(PYTHON_VERSION).' || $(PYTHON) -m venv --clear $(VENV)
 	@$(PIP_INSTALL) --upgrade pip
 	@$(PIP_INSTALL) torch
 	@echo "... transformers, PEFT and the rest ..."
