@@ -5,8 +5,8 @@
 # To get a torch build that matches your driver, or one without CUDA, set TORCH (the pip requirement) and TORCH_INDEX
 # (its package index; default: pip's). MORE lists additional packages for the worker, such as bitsandbytes for QLoRA,
 # pydicom for DICOM, or "jiwer soundfile soxr" for speech to text.
-# docs/how-to/devices.md lists the builds. PYTHON_IMAGE needs Python 3.11 or newer, which JetPack 6's images lack.
-ARG PYTHON_IMAGE=python:3.11-slim-bookworm
+# docs/how-to/devices.md lists the builds. PYTHON_IMAGE needs Python 3.14.
+ARG PYTHON_IMAGE=python:3.14-slim-bookworm
 
 # --- shared by both images: a virtual environment with the coordinator's dependencies
 FROM ${PYTHON_IMAGE} AS dependencies

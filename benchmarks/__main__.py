@@ -17,7 +17,6 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
-from typing import TypeAlias
 
 from rich.console import Console
 from threadpoolctl import threadpool_limits
@@ -30,7 +29,7 @@ from benchmarks.common.turns import MIN_REPETITIONS
 from benchmarks.page_tables import markdown_of
 
 PARTS = ("aggregation", "transfer", "rounds", "rivals")
-Cases: TypeAlias = Mapping[str, Callable[[Say, int], list[Figure]]]
+type Cases = Mapping[str, Callable[[Say, int], list[Figure]]]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -81,7 +81,7 @@ class Vectors:
     means: torch.Tensor  # [candidates, width]
     deviations: torch.Tensor  # [tokens, width]; of the tokens of public records from their means
 
-    def along(self, rows: torch.Tensor) -> "Vectors":
+    def along(self, rows: torch.Tensor) -> Vectors:
         """Project the vectors on these rows."""
         return Vectors(self.means @ rows.T, self.deviations @ rows.T)
 

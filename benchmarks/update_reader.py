@@ -127,7 +127,7 @@ class Vocabulary:
     vectors: Array  # [tokens, width]
 
     @classmethod
-    def of(cls, vectors: Array) -> "Vocabulary":
+    def of(cls, vectors: Array) -> Vocabulary:
         """Whiten these vectors."""
         values, directions = np.linalg.eigh((vectors.T @ vectors).astype(np.float64) / len(vectors))
         whitening = (directions / np.sqrt(values + np.median(values))).astype(np.float32)

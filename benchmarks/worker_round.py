@@ -44,7 +44,7 @@ class RoundCost:
     received_bytes: int
 
     @classmethod
-    def of(cls, summary: status_pb2.RoundSummary) -> "RoundCost":
+    def of(cls, summary: status_pb2.RoundSummary) -> RoundCost:
         """Read the timings from a finished round's record."""
         return cls(
             round=summary.round,

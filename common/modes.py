@@ -14,7 +14,7 @@ class Protection(StrEnum):
     PRIVATE = "private"  # only that sum, of clipped values with noise
 
     @classmethod
-    def of(cls, *, is_masked: bool, is_noised: bool) -> "Protection":
+    def of(cls, *, is_masked: bool, is_noised: bool) -> Protection:
         """Return the protection that these stored fields describe."""
         if is_noised:
             return cls.PRIVATE
@@ -34,7 +34,7 @@ class TrainedParts(StrEnum):
     CORE = "core"  # only a core matrix of the global rank, between frozen bases
 
     @classmethod
-    def of(cls, *, trains_core: bool, has_extra_core: bool) -> "TrainedParts":
+    def of(cls, *, trains_core: bool, has_extra_core: bool) -> TrainedParts:
         """Return the parts that these stored fields describe."""
         if trains_core:
             return cls.CORE

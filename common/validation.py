@@ -2,16 +2,16 @@
 
 import difflib
 from collections.abc import Mapping
-from typing import TypeVar, get_args
+from typing import get_args
 
 from pydantic import BaseModel, ValidationError
 
 from raflora.common.errors import ConfigError
 
-Content = TypeVar("Content", bound=BaseModel)
 
-
-def validate(model: type[Content], content: object, where: str, sources: Mapping[str, str] | None = None) -> Content:
+def validate[Content: BaseModel](
+    model: type[Content], content: object, where: str, sources: Mapping[str, str] | None = None
+) -> Content:
     """Parse `content` into `model`. Raises ConfigError naming `where`, each invalid key and what was expected."""
     try:
         return model.model_validate(content)

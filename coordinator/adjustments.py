@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import asdict
 from hashlib import sha256
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import ValidationError
 
@@ -32,8 +32,6 @@ KEYS = (*(f"training.{name}" for name in ADJUSTABLE), PASSES, NUM_ROUNDS, FINISH
 STEP_SETTINGS = ("local_steps", "local_epochs", "batch_size")
 _MAX_BATCH_SIZE = 1 << 16  # workers reject a larger one
 _MAX_STEPS = (1 << 32) - 1  # the most that a task can carry
-
-Settings = TypeVar("Settings", bound=Section)
 
 
 def change_request(config: CoordinatorConfig, state: State, given: Mapping[str, str]) -> ChangeTraining:
@@ -145,7 +143,7 @@ def _start_without_head(context: CoordinatorContext, state: State) -> bytes:
     return encode(start)
 
 
-def _validated(name: str, section: Settings, values: Mapping[str, Any]) -> Settings:
+def _validated[Settings: Section](name: str, section: Settings, values: Mapping[str, Any]) -> Settings:
     try:
         return section.model_validate({**section.model_dump(), **values})
     except ValidationError as error:

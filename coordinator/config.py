@@ -72,7 +72,7 @@ class BaseModelConfig(Section):
     `data.chat` nor `data.prompt_template`. `raflora init` sets this."""
 
     @model_validator(mode="after")
-    def _validate_labels(self) -> "BaseModelConfig":
+    def _validate_labels(self) -> BaseModelConfig:
         if refused := labels_error(self.task, self.labels):
             raise ValueError(refused)
         return self
@@ -169,7 +169,7 @@ class AdapterConfig(Section):
         return {key: value for key, value in content.items() if (key, value) not in unused}
 
     @model_validator(mode="after")
-    def _validate_core_settings(self) -> "AdapterConfig":
+    def _validate_core_settings(self) -> AdapterConfig:
         if self.has_data_bases and self.head == "closed-form":
             raise ValueError("bases 'data' cannot be combined with head 'closed-form'; remove one of them")
         return self
@@ -297,7 +297,7 @@ class RanksConfig(Section):
     """Fraction of a client's device (GPU) memory that a training step may use, for the `hardware` policy."""
 
     @model_validator(mode="after")
-    def _validate_policy(self) -> "RanksConfig":
+    def _validate_policy(self) -> RanksConfig:
         if self.policy is RankPolicy.TABLE and not self.table:
             raise ValueError("policy 'table' needs at least one [[ranks.table]] entry")
         if self.policy in _POLICIES_WITH_LEVELS and not self.levels:
@@ -548,7 +548,7 @@ class CoordinatorConfig(Section):
     store: StoreConfig = StoreConfig()
 
     @model_validator(mode="after")
-    def _validate_across_sections(self) -> "CoordinatorConfig":
+    def _validate_across_sections(self) -> CoordinatorConfig:
         rounds = self.rounds
         if rounds.passes is None and rounds.num_rounds is None:
             raise ValueError("rounds.passes or rounds.num_rounds is required")

@@ -5,7 +5,7 @@ defaults in config.py, which must not change because existing settings files rel
 """
 
 from math import ceil
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 from raflora.common.lora.adapter import MAX_NUMBERS
 from raflora.common.recipe.defaults import (
@@ -27,7 +27,7 @@ _TERNARY_RANK = 120  # a rank-4 site then downloads less than four times its sli
 _ROTATED_RANK = 112  # the same over a language model's whole run in recipe 4
 _MAX_LORA_NUMBERS = MAX_NUMBERS - MAX_NUMBERS // 16  # leaves room for modules_to_save
 
-Section: TypeAlias = dict[str, Any]
+type Section = dict[str, Any]
 
 
 def default_settings(

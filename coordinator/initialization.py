@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
 import structlog
 
@@ -52,8 +51,6 @@ STORAGE_RETRY_SECONDS = 1.0  # initial backoff when the disk is full or the jour
 MAX_STORAGE_RETRY_SECONDS = 30.0
 _STORE_THREADS = 16  # each can block on the object store for a minute
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -172,7 +169,7 @@ class CoordinatorContext:
             self._storing = None
             raise
 
-    async def on_disk(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def on_disk[**P, T](self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run blocking work in a thread and return its result.
 
         StorageFailed stops the coordinator, even if the caller has disconnected and never sees the error. If the work
@@ -180,7 +177,7 @@ class CoordinatorContext:
         """
         return await asyncio.to_thread(self.watched(partial(work, *args, **kwargs)))
 
-    async def in_store(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def in_store[**P, T](self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run object store work like `on_disk`, in a separate pool so that a hung store cannot block disk work."""
         if not self.config.store.blobs:
             return await self.on_disk(work, *args, **kwargs)
@@ -191,7 +188,7 @@ class CoordinatorContext:
         """Release the object store threads once they finish their work."""
         self._store_threads.shutdown(wait=False)
 
-    def watched(self, work: Callable[[], T]) -> Callable[[], T]:
+    def watched[T](self, work: Callable[[], T]) -> Callable[[], T]:
         """Wrap work with the error handling of `on_disk`, for callers that have their own thread."""
         loop = asyncio.get_running_loop()
 
@@ -207,7 +204,7 @@ class CoordinatorContext:
 
         return watched
 
-    async def retry_while_storage_is_blocked(self, what: str, work: Callable[[], Awaitable[T]]) -> T:
+    async def retry_while_storage_is_blocked[T](self, what: str, work: Callable[[], Awaitable[T]]) -> T:
         """Run the work, retrying while the disk is full or the journal is locked. The status reports the delay."""
         pause = STORAGE_RETRY_SECONDS
         try:

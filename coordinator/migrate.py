@@ -6,7 +6,7 @@ the manifest's digest.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from raflora.common.reports import answer_scores
 from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, STOPPED, VALID_JSON, AnswerScore
@@ -16,8 +16,6 @@ from raflora.coordinator.federation.events import Event, RoundOpened
 from raflora.coordinator.federation.rounds import FIRST_REQUESTED_ATTEMPT, Contribution, Kind, OpenRound, RoundRecord
 from raflora.coordinator.federation.small_sites import rounds_covered
 from raflora.coordinator.federation.state import State
-
-_Round = TypeVar("_Round", RoundOpened, OpenRound)
 
 OLDEST_WORKER = "0.11.0"
 
@@ -90,7 +88,7 @@ def own_examples(state: State, record: RoundRecord, contribution: Contribution) 
     return round(update.num_examples / rounds_covered(state, record.training, contribution.client_id))
 
 
-def _with_quantity(opened: _Round) -> _Round:
+def _with_quantity[Round: (RoundOpened, OpenRound)](opened: Round) -> Round:
     """Restore the quantity of a leakage test, which releases up to 0.11.0 stored only as the attempt number."""
     is_leakage_test = opened.kind is Kind.EVALUATE and opened.attempt >= FIRST_REQUESTED_ATTEMPT and not opened.quantity
     return replace(opened, quantity=LEAKAGE) if is_leakage_test else opened

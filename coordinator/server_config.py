@@ -107,7 +107,7 @@ class LimitsConfig(Section):
     to all organizations."""
 
     @model_validator(mode="after")
-    def _validate_organisations(self) -> "LimitsConfig":
+    def _validate_organisations(self) -> LimitsConfig:
         names = [row.organisation for row in self.organisations]
         for index, (name, row) in enumerate(zip(names, self.organisations, strict=True)):
             if not name.isprintable() or name != name.strip() or "[" in name:

@@ -248,7 +248,7 @@ class CoordinatorService:
             return
         try:
             member(self.engine.state, client_id, enrol_key)
-        except (IdentityConflict, Evicted):  # Evicted: the client had withdrawn and was invited again
+        except IdentityConflict, Evicted:  # Evicted: the client had withdrawn and was invited again
             log.info("client comes back with a new key", client=client_id)
             await self.engine.submit(Leave(client_id))
 

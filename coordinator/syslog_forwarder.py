@@ -63,7 +63,7 @@ class SyslogForwarder(logging.Handler):
         """Forward until canceled, beginning with what an earlier run has not sent."""
         try:
             self._sent_bytes = max(0, int((self._state_dir / _FORWARDED_FILE).read_text()))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._mark(0)
         with suppress(OSError, ValueError, TypeError):
             self._saved = [_Message(*each) for each in json.loads((self._state_dir / _WAITING_FILE).read_bytes())]

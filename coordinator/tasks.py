@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal
 
 from raflora.common.errors import ConfigError
 from raflora.common.lora.target_range import target_range
@@ -10,7 +10,7 @@ from raflora.common.tasks import CUSTOM, SEQ2SEQ, TASKS, Input, Target, task_spe
 from raflora.common.text.languages import LANGUAGE_CODE
 
 if TYPE_CHECKING:
-    Task: TypeAlias = str
+    type Task = str
 else:
     Task = Literal[tuple(TASKS)]
 

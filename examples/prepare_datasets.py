@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 from xml.etree import ElementTree
 from zipfile import ZipFile, ZipInfo
 
@@ -38,8 +38,8 @@ GENE_TAGS = ("GENE", "GGP", "Gene_or_gene_product", "Protein")  # the corpora's 
 GENE_SENTENCES = {"train": 1000, "test": 200}  # at most, per corpus
 MEDQUAD_DOCUMENTS = 250  # at most, per website; every sixth is a test document
 
-Record: TypeAlias = dict[str, Any]
-Files: TypeAlias = dict[str, bytes]  # content by file name
+type Record = dict[str, Any]
+type Files = dict[str, bytes]  # content by file name
 
 
 class SourceError(Exception):

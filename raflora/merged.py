@@ -85,7 +85,7 @@ class MergedAdapter:
     """
 
     report: MergeReport
-    base_change: "MergedAdapter | None"
+    base_change: MergedAdapter | None
     _adapter: Adapter = field(kw_only=True)  # scaling folded in: lora_B @ lora_A is the weight update
     _origin: PeftAdapter = field(kw_only=True)  # one of the inputs; supplies the base model, task and modules_to_save
     _lora_alpha: float = field(kw_only=True)
@@ -103,7 +103,7 @@ class MergedAdapter:
             self._origin, rank=self._adapter.rank, lora_alpha=self._lora_alpha, use_rslora=self._use_rslora
         )
 
-    def at_rank(self, rank: int, *, lora_alpha: float | None = None, use_rslora: bool = False) -> "MergedAdapter":
+    def at_rank(self, rank: int, *, lora_alpha: float | None = None, use_rslora: bool = False) -> MergedAdapter:
         """Return a copy of the adapter that is truncated to its first `rank` directions.
 
         The weights are rescaled for `lora_alpha` and `use_rslora`, so the model's output does not depend on either.
@@ -163,7 +163,7 @@ class MergedAdapter:
 
         return dict(load(save(to_state(self._scaled()))))
 
-    def save(self, folder: "str | PathLike[str]") -> None:
+    def save(self, folder: str | PathLike[str]) -> None:
         """Save the adapter as a standard PEFT folder.
 
         Args:

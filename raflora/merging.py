@@ -6,7 +6,7 @@ from itertools import pairwise
 from numbers import Integral
 from os import PathLike
 from pathlib import Path, PurePath
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import numpy as np
 
@@ -29,7 +29,7 @@ from raflora.coordinator.aggregation.stacking import canonical
 from raflora.merged import MergedAdapter, MergeReport, Partition
 from raflora.worker.adapter_files.peft_adapters import PeftAdapter, adapter_from_state, read_adapter_folder
 
-Method: TypeAlias = Literal[
+Method = Literal[
     "raflora",
     "raflora-factors",
     "fedex-lora",
@@ -76,11 +76,11 @@ class AdapterState:
 
 
 def merge(
-    adapters: "Mapping[Any, int]",
+    adapters: Mapping[Any, int],
     *,
     rank: int | None = None,
     method: Method = "raflora",
-    previous: "str | PathLike[str] | AdapterState | MergedAdapter | None" = None,
+    previous: str | PathLike[str] | AdapterState | MergedAdapter | None = None,
     base_model: str | None = None,
     shrinkage: Shrinkage = "weight-floor",
     weight_floor: float = 0.0,

@@ -57,7 +57,7 @@ class Status:
 
 
 def status(
-    address: str | None = None, *, identity: "str | PathLike[str] | None" = None, timeout_seconds: float = 10.0
+    address: str | None = None, *, identity: str | PathLike[str] | None = None, timeout_seconds: float = 10.0
 ) -> Status:
     """Query a coordinator for the status of its federation.
 

@@ -142,7 +142,7 @@ class DataSection(Section):
     """The maximum sequence length of a text, in tokens."""
 
     @model_validator(mode="after")
-    def _labels_are_given_once(self) -> "DataSection":
+    def _labels_are_given_once(self) -> DataSection:
         if self.labels and self.labels_file is not None:
             raise ValueError("give either labels or labels_file")
         if self.train_fractions and (self.labels or self.labels_file is not None):
@@ -195,7 +195,7 @@ class ClientsSection(Section):
     """The client dropout rate: the probability that a sampled client never sends its update."""
 
     @model_validator(mode="after")
-    def _fits_together(self) -> "ClientsSection":
+    def _fits_together(self) -> ClientsSection:
         if self.rank_weights and (len(self.rank_weights) != len(self.ranks) or sum(self.rank_weights) <= 0):
             raise ValueError(
                 f"rank_weights {list(self.rank_weights)}: expected one weight for each of ranks {list(self.ranks)}, "
@@ -228,7 +228,7 @@ class RoundsSection(Section):
     best epoch of a pooled arm."""
 
     @model_validator(mode="after")
-    def _has_a_length(self) -> "RoundsSection":
+    def _has_a_length(self) -> RoundsSection:
         if not (self.num_rounds or self.passes):
             raise ValueError("give num_rounds or passes")
         return self
@@ -365,7 +365,7 @@ class ExperimentConfig(Section):
     """Overrides that apply when torch finds no GPU (CPU only), such as `"rounds.num_rounds" = 2`."""
 
     @model_validator(mode="after")
-    def _data_fit_the_task(self) -> "ExperimentConfig":
+    def _data_fit_the_task(self) -> ExperimentConfig:
         if self.data.max_response_chars and self.model.task != "causal-lm":
             raise ValueError(f"data.max_response_chars: task {self.model.task!r} has no responses; leave it out")
         has_labels = bool(self.data.labels or self.data.train_fractions) or self.data.labels_file is not None
@@ -388,7 +388,7 @@ class ExperimentConfig(Section):
         return self
 
     @model_validator(mode="after")
-    def _arm_names_are_unique(self) -> "ExperimentConfig":
+    def _arm_names_are_unique(self) -> ExperimentConfig:
         names = [arm.name for arm in self.arms]
         if len(set(names)) != len(names):
             raise ValueError(f"two arms have the same name: {sorted(names)}")
@@ -423,7 +423,7 @@ class ExperimentConfig(Section):
             return ()
         return self.tuning.learning_rates if arm.learning_rates is None else arm.learning_rates
 
-    def for_arm(self, arm: Arm) -> "ExperimentConfig":
+    def for_arm(self, arm: Arm) -> ExperimentConfig:
         """Return the experiment with the arm's overrides applied. Raises ConfigError if an override is invalid."""
         apart = PRESET_SECTIONS if arm.preset else ()  # they are not sections of an experiment
         changes = {key: value for key, value in arm.set.items() if key.partition(".")[0] not in apart}
@@ -443,11 +443,11 @@ class ExperimentConfig(Section):
             changes |= {"clients.ranks": (rank,), "clients.rank_weights": ()}
         return self._with_overrides(changes, source)
 
-    def on_cpu(self) -> "ExperimentConfig":
+    def on_cpu(self) -> ExperimentConfig:
         """Return the experiment with `without_gpu` applied. Raises ConfigError if an override is invalid."""
         return self._with_overrides(self.without_gpu, "without_gpu")
 
-    def _with_overrides(self, changes: Mapping[str, Any], source: str) -> "ExperimentConfig":
+    def _with_overrides(self, changes: Mapping[str, Any], source: str) -> ExperimentConfig:
         content = self.model_dump()
         for key, value in changes.items():
             place: Any = content

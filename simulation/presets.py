@@ -1,12 +1,12 @@
 """The settings behind an arm's `preset`: what `raflora init` writes, and two fixed sets to compare it with."""
 
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 from raflora.common.recipe.defaults import RECIPE_5, Defaults, RecipeChoice
 from raflora.common.tasks import CUSTOM, IMAGE_TEXT, task_spec
 from raflora.coordinator.defaults import default_settings, private_settings, round_lengths, row_settings
 
-Preset: TypeAlias = Literal[
+Preset = Literal[
     "init",
     "init-secure",
     "init-private",

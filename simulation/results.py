@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import MISSING, dataclass, field, fields, replace
 from operator import add, attrgetter
 from pathlib import Path
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably
@@ -123,7 +123,6 @@ class GainRow:
 
 
 Row = RunRow | RoundRow | PartitionRow | AccuracyRow | GainRow
-AnyRow = TypeVar("AnyRow", RunRow, RoundRow, PartitionRow, AccuracyRow, GainRow)
 
 
 @dataclass(frozen=True)
@@ -136,22 +135,22 @@ class Results:
     accuracy: tuple[AccuracyRow, ...] = ()
     gains: tuple[GainRow, ...] = ()  # empty unless the experiment sets home.test
 
-    def __add__(self, other: "Results") -> "Results":
-        return Results(*map(add, vars(self).values(), vars(other).values()))
+    def __add__(self, other: Results) -> Results:
+        return Results(*map(add, vars(self).values(), vars(other).values(), strict=True))
 
-    def of_stage(self, stage: str) -> "Results":
+    def of_stage(self, stage: str) -> Results:
         """Return the rows of one stage."""
         return self._filter(lambda key: key.stage == stage)
 
-    def of_key(self, key: RunKey) -> "Results":
+    def of_key(self, key: RunKey) -> Results:
         """Return the rows of one run."""
         return self._filter(lambda other: other == key)
 
-    def renamed(self, key: RunKey) -> "Results":
+    def renamed(self, key: RunKey) -> Results:
         """Return the same rows under another run's key."""
         return Results(*(tuple(replace(row, key=key) for row in rows) for rows in vars(self).values()))
 
-    def _filter(self, wanted: Callable[[RunKey], bool]) -> "Results":
+    def _filter(self, wanted: Callable[[RunKey], bool]) -> Results:
         return Results(*(tuple(row for row in rows if wanted(row.key)) for rows in vars(self).values()))
 
     def tables(self) -> Iterator[tuple[type[Row], tuple[Row, ...]]]:
@@ -191,7 +190,9 @@ def write_rows(path: Path, kind: type[Row], rows: Iterable[Row]) -> None:
     write_durably(path, text.getvalue().encode())
 
 
-def read_rows(path: Path, kind: type[AnyRow]) -> tuple[AnyRow, ...]:
+def read_rows[AnyRow: (RunRow, RoundRow, PartitionRow, AccuracyRow, GainRow)](
+    path: Path, kind: type[AnyRow]
+) -> tuple[AnyRow, ...]:
     """Read the rows of a CSV file; a missing file has none. Raises ConfigError if the file has another format."""
     if not path.is_file():
         return ()

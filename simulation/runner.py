@@ -119,7 +119,7 @@ def read_experiment(folder: Path) -> ExperimentConfig | None:
     """Return the settings last used for a results folder, or None if they are missing or of another version."""
     try:
         return ExperimentConfig.model_validate_json((folder / EXPERIMENT_FILE).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 
@@ -245,7 +245,7 @@ def _finished(plan: RunPlan, folder: Path) -> Results | None:
     try:
         settings = json.loads((folder / SETTINGS_FILE).read_bytes())
         population = settings["population"]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         raise ConfigError(f"{folder}: not written by raflora; delete it, or choose another --out") from None
     # The partition is unknown until the data has been read; all other settings must match.
     wanted = settings_of(plan, ()) | {"population": population}

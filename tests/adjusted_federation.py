@@ -48,7 +48,7 @@ async def play(address: str) -> list[tuple[str, float, bool]]:
             try:
                 async with observing(address) as observer:
                     return await _play(clients, observer)
-            except (RafloraError, grpc.aio.AioRpcError):
+            except RafloraError, grpc.aio.AioRpcError:
                 await asyncio.sleep(0.05)  # until the coordinator is back
     finally:
         for client in clients:

@@ -89,7 +89,7 @@ class Alone:
     measured: Mapping[str, float]
 
     @classmethod
-    def found(cls, config: WorkerConfig, order: ModelOrder, cases: Sequence[tuple[int, TrainingPlan]]) -> "Alone":
+    def found(cls, config: WorkerConfig, order: ModelOrder, cases: Sequence[tuple[int, TrainingPlan]]) -> Alone:
         model = load_model(config.model, order)
         preparation = model.task.prepare(model.folder, model.base, model.labels, config.data)
         data = load_data(config.data, preparation, seed=order.seed, offline=True)

@@ -134,7 +134,7 @@ class _Collection:
     """Finds what the list may do to each test, and what the test's own mark does, before the list adds marks."""
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> Generator[None, None, None]:
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> Generator[None]:
         self.allowed = {item.nodeid: move for item, move in allowed_moves(items).items()}
         self.marked = {item.nodeid: Move.SEARCH for item in items if tier_of(item) == "search"}
         yield

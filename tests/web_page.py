@@ -21,7 +21,7 @@ RANKS = (4, 8, 16, 32)
 class PageProcess:
     """The process, and the address that it printed."""
 
-    process: "subprocess.Popen[str]"
+    process: subprocess.Popen[str]
     url: str
 
     @property

@@ -287,7 +287,7 @@ class DataConfig(Section):
     """Maximum number of records to use from each of `train` and `test`; larger data is subsampled. Unset: all."""
 
     @model_validator(mode="after")
-    def _check_image_range(self) -> "DataConfig":
+    def _check_image_range(self) -> DataConfig:
         if self.image_range is not None and not -math.inf < self.image_range[0] < self.image_range[1] < math.inf:
             raise ValueError(f"image_range {list(self.image_range)}: expected [black, white] with black < white")
         return self
@@ -409,7 +409,7 @@ class WorkerConfig(Section):
         return {"data": {}, **content, "model": {"path": "", **model} if isinstance(model, dict) else model}
 
     @model_validator(mode="after")
-    def _rank_is_within_policy(self) -> "WorkerConfig":
+    def _rank_is_within_policy(self) -> WorkerConfig:
         if self.rank > self.policy.max_rank:
             raise ValueError(
                 f"rank {self.rank} is above the site policy's max_rank {self.policy.max_rank}; lower rank or raise "
@@ -418,7 +418,7 @@ class WorkerConfig(Section):
         return self
 
     @model_validator(mode="after")
-    def _base_can_be_sharded(self) -> "WorkerConfig":
+    def _base_can_be_sharded(self) -> WorkerConfig:
         if self.launch.shard_base and self.model.quantization != "none":
             raise ValueError(
                 f'launch.shard_base and model.quantization = "{self.model.quantization}": quantized weights cannot be '
@@ -427,7 +427,7 @@ class WorkerConfig(Section):
         return self
 
     @model_validator(mode="after")
-    def _check_required_data(self) -> "WorkerConfig":
+    def _check_required_data(self) -> WorkerConfig:
         if self.data.opt_out is not None and self.trainer.script:
             raise ValueError("data.opt_out: a custom training script reads its own data, and must leave persons out")
         if self.trainer.script:

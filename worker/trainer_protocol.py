@@ -7,7 +7,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import cache
-from typing import Any, TypeAlias, cast, get_args
+from typing import Any, cast, get_args
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -427,8 +427,8 @@ class Failed:
     fatal: bool = False
 
 
-CollectRequest: TypeAlias = Collect | Sketch | Compare | AskIdentifiers  # their answer is Collected
-Request: TypeAlias = (
+CollectRequest = Collect | Sketch | Compare | AskIdentifiers  # their answer is Collected
+Request = (
     Load
     | Train
     | Evaluate
@@ -441,7 +441,7 @@ Request: TypeAlias = (
     | Stop
     | End
 )
-Answer: TypeAlias = Loaded | ProgressMade | Trained | Evaluated | Collected | DryRunDone | Previewed | Failed
+Answer = Loaded | ProgressMade | Trained | Evaluated | Collected | DryRunDone | Previewed | Failed
 
 
 def to_line(message: Request | Answer) -> bytes:
@@ -464,7 +464,7 @@ def _parse(line: bytes, kinds: Sequence[type], what: str) -> object:
         raise InvalidRequest(f"trainer: a line of {len(line)} bytes; at most {MAX_LINE_BYTES} are read")
     try:
         content = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise InvalidRequest("trainer: a line that is not JSON") from None
     if not isinstance(content, dict) or "kind" not in content:
         raise InvalidRequest("trainer: a line that is not a protocol message")

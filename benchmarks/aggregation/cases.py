@@ -5,7 +5,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TypeAlias
 
 from benchmarks.aggregation.contenders import MachineSpeed, dense_product, full_svd, padded_mean, raflora, stacked_qr
 from benchmarks.aggregation.exactness import excess_error
@@ -31,7 +30,7 @@ _WAYS: Mapping[str, Callable[[Cohort], object]] = {
 }
 _EXACT = at_most(1e-6, 1e-8)
 
-Turns: TypeAlias = Mapping[str, list[Turn]]
+type Turns = Mapping[str, list[Turn]]
 
 
 def _square(say: Say, repetitions: int) -> list[Figure]:

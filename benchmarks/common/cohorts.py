@@ -6,7 +6,7 @@ flat    independent Gaussian factors, the hardest case because the average has n
 """
 
 from dataclasses import dataclass
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,7 +16,7 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors
 GLOBAL_RANK = 64
 RANKS = (8, 16, 32, 48, 64)
 MOVED = 0.3  # how far a client's factors are from the slice it was sent, relative to their norm
-Past: TypeAlias = Literal["real", "first", "flat"]
+Past = Literal["real", "first", "flat"]
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 
 import structlog
 
@@ -29,7 +29,7 @@ _GOODBYE_SECONDS = 30.0
 _LOOK_SECONDS = 0.05
 _QUOTED_CHARACTERS = 2000
 
-Settings: TypeAlias = dict[str, dict[str, Any]]  # by section and key, as in a settings file
+type Settings = dict[str, dict[str, Any]]  # by section and key, as in a settings file
 
 
 def set_up() -> None:

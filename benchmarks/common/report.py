@@ -12,14 +12,14 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from rich.console import Console
 from rich.table import Table
 
 from benchmarks.common.turns import Median
 
-Say: TypeAlias = Callable[[str], None]  # a progress callback
+type Say = Callable[[str], None]  # a progress callback
 DOCS = Path(__file__).parents[2] / "docs"
 _WIDE = 170
 NOT_MEASURED = Median(math.nan, math.nan, math.nan)

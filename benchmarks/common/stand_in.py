@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, Self, TypeAlias, TypeVar
+from typing import Any, Literal, Self
 
 import grpc.aio
 import ml_dtypes  # noqa: F401  numpy knows bfloat16 by its name once this is imported
@@ -39,8 +39,7 @@ _RPC_SECONDS = 300.0  # the first call may initialize an adapter of 500 MB on a 
 _STALL_SECONDS = 600.0
 _LOOK_SECONDS = 0.05  # between two status calls
 
-Answer = TypeVar("Answer")
-Stream: TypeAlias = "grpc.aio.StreamUnaryCall[Chunk, federation_pb2.UploadAdapterResponse]"
+type Stream = grpc.aio.StreamUnaryCall[Chunk, federation_pb2.UploadAdapterResponse]
 
 
 @dataclass(frozen=True)
@@ -51,7 +50,7 @@ class Payload:
     blob: Blob
 
     @classmethod
-    def of(cls, path: Path) -> "Payload":
+    def of(cls, path: Path) -> Payload:
         """Describe the file's current content."""
         with path.open("rb") as file:
             return cls(path, Blob(hashlib.file_digest(file, "sha256").hexdigest(), path.stat().st_size))
@@ -185,7 +184,9 @@ async def closing(clients: Sequence[StandIn]) -> AsyncIterator[Sequence[StandIn]
         await asyncio.gather(*(client.close() for client in clients))
 
 
-async def crowd(work: Callable[..., Awaitable[Answer]], *each: Iterable[Any], at_once: int = AT_ONCE) -> list[Answer]:
+async def crowd[Answer](
+    work: Callable[..., Awaitable[Answer]], *each: Iterable[Any], at_once: int = AT_ONCE
+) -> list[Answer]:
     """Apply an async function like `map`, with limited concurrency."""
     places = asyncio.Semaphore(at_once)
 
@@ -193,7 +194,7 @@ async def crowd(work: Callable[..., Awaitable[Answer]], *each: Iterable[Any], at
         async with places:
             return await work(*arguments)
 
-    return await asyncio.gather(*map(one, *each))
+    return await asyncio.gather(*map(one, *each, strict=False))
 
 
 async def first_tasks(clients: Sequence[StandIn], spec: AdapterSpec) -> list[Task]:

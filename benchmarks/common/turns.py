@@ -9,11 +9,8 @@ import statistics
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TypeVar
 
 MIN_REPETITIONS = 5  # a median of fewer values is unreliable
-
-Taken = TypeVar("Taken")
 
 
 @dataclass(frozen=True)
@@ -33,13 +30,13 @@ class Median:
     high: float
 
     @classmethod
-    def of(cls, values: Iterable[float]) -> "Median":
+    def of(cls, values: Iterable[float]) -> Median:
         """Summarize one or more values."""
         known = list(values)
         return cls(statistics.median(known), min(known), max(known))
 
     @classmethod
-    def of_ratios(cls, above: Iterable[float], below: Iterable[float]) -> "Median":
+    def of_ratios(cls, above: Iterable[float], below: Iterable[float]) -> Median:
         """Summarize the ratios of two series, paired by repetition."""
         return cls.of(one / other for one, other in zip(above, below, strict=True))
 
@@ -47,7 +44,7 @@ class Median:
         return f"{self.median:{digits}} ({self.low:{digits}} to {self.high:{digits}})"
 
 
-def take_turns(
+def take_turns[Taken](
     contenders: Mapping[str, Callable[[], Taken]],
     repetitions: int,
     after_turn: Callable[[str], None] = lambda _: None,

@@ -6,15 +6,12 @@ from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from benchmarks.common.turns import Stopwatch, Turn
 
 MIB = float(1 << 20)
 _TICKS = os.sysconf("SC_CLK_TCK")
 _SAMPLE_SECONDS = 0.1
-
-Answer = TypeVar("Answer")
 
 
 @dataclass(frozen=True)
@@ -93,7 +90,7 @@ class Observed:
         return self.after.cpu_seconds - self.before.cpu_seconds
 
 
-async def observed(pid: int, work: Awaitable[Answer]) -> tuple[Observed, Answer]:
+async def observed[Answer](pid: int, work: Awaitable[Answer]) -> tuple[Observed, Answer]:
     """Run the work while sampling the process, and return the usage and the result. The peak is reset first."""
     before = usage_of(pid)
     tree_seconds = tree_cpu_seconds(pid)

@@ -110,7 +110,7 @@ async def _round(clients: Sequence[StandIn], tasks: Sequence[Task], payloads: Se
             await client.hand_in(task, payload)
         return await client.next_task()
 
-    return await asyncio.gather(*map(work, clients, tasks, payloads))
+    return await asyncio.gather(*map(work, clients, tasks, payloads, strict=True))
 
 
 def _payloads(folder: Path, size: FederationSize, number: int) -> list[Payload]:

@@ -49,7 +49,7 @@ class Stall:
     client: StandIn
     seconds: float  # until the upload got a slot or was rejected
     refusal: str = ""
-    call: "Stream | None" = None  # if it was not refused
+    call: Stream | None = None  # if it was not refused
 
     async def end(self) -> str:
         """Wait for the coordinator to abort the upload, and return the reason."""

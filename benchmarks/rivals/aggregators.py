@@ -26,7 +26,7 @@ class Cohort:
     lora_B: list[NDArray[np.float32]]
     num_examples: list[int]
 
-    def padded(self) -> "Cohort":
+    def padded(self) -> Cohort:
         """Return the factors, zero-padded to the largest rank."""
         rank = max(len(A) for A in self.lora_A)
         return Cohort(

@@ -6,7 +6,6 @@ the weight share of the clients that own a rank index (see docs/explanation/meth
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import numpy as np
 
@@ -24,7 +23,7 @@ GLOBAL_RANK = LEVELS[-1]
 LORA_ALPHA = 16.0  # divided by the rank: clients of different ranks have different scalings
 
 # Singular values as a client was sent them, [rank], to those that it returns.
-Training: TypeAlias = Callable[[Matrix], Matrix]
+type Training = Callable[[Matrix], Matrix]
 
 
 @dataclass(frozen=True)

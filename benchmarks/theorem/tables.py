@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import numpy as np
 
@@ -11,7 +10,7 @@ from benchmarks.theorem.regression import predicted_rho
 from benchmarks.theorem.runs import EVERYBODY, Collapse, Descent, Regime, Sampling
 from raflora.coordinator.aggregation.low_rank import Matrix
 
-Cell: TypeAlias = str | int | float
+type Cell = str | int | float
 
 FIRST_OF_PARTITION = (0, *LEVELS[:-1])
 ROUNDS_SHOWN = (6, 10, 20, 50, 100)

@@ -120,7 +120,7 @@ def _too_few_sites(access: AuthorityAccess) -> str:
     try:
         aggregation = read_toml(access.folder.parent / "federation.toml")["aggregation"]
         fewest = int(aggregation.get("min_organisations", MIN_ORGANISATIONS)) if aggregation["masked"] else 0
-    except (ConfigError, LookupError, ValueError, TypeError):  # the coordinator may have another file
+    except ConfigError, LookupError, ValueError, TypeError:  # the coordinator may have another file
         return ""
     found = sum(not site.is_revoked for site in access.issuer.registry.sites())
     return describe_too_few(found, fewest, is_private="epsilon" in aggregation) if found < fewest else ""

@@ -38,7 +38,7 @@ def check_hub(config: ModelConfig) -> list[Check]:
         if has_copy:  # the library then uses its cache, which it does not after a proxy's refusal
             return []
         why = str(error) or type(error).__name__
-    except (httpx.InvalidURL, ImportError, ValueError):  # the text of these may quote the proxy's password
+    except httpx.InvalidURL, ImportError, ValueError:  # the text of these may quote the proxy's password
         why = "a proxy variable is not a valid http:// URL"
     else:
         return [ok("hub", f"{host} answers")]

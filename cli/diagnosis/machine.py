@@ -399,7 +399,7 @@ def _run(command: list[str]) -> tuple[list[str], int]:
         done = subprocess.run(
             command, capture_output=True, text=True, env=current_environment(), timeout=CHILD_SECONDS, check=False
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return [], 1
     return done.stdout.strip().splitlines(), done.returncode
 

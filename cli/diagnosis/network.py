@@ -7,7 +7,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
-from typing import TypeVar
 
 import grpc.aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
@@ -51,8 +50,6 @@ from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.agent.transport.presigned_urls import StoreFailed, check_reachable
 from raflora.worker.agent.transport.wire_messages import handshake_result_of
 from raflora.worker.config import WorkerConfig
-
-Answer = TypeVar("Answer")
 
 MOST_CLOCK_SECONDS = 60.0
 FEW_DAYS_SECONDS = 7 * DAY_SECONDS
@@ -212,7 +209,7 @@ async def _health(channel: grpc.aio.Channel, target: Target) -> None:
         raise OnStandby("this coordinator is not serving; another one may be the leader")
 
 
-async def _call(method: Callable[..., Awaitable[Answer]], request: object, target: Target) -> Answer:
+async def _call[Answer](method: Callable[..., Awaitable[Answer]], request: object, target: Target) -> Answer:
     """Make one call. Raises the RafloraError that its status stands for."""
     try:
         return await method(request, timeout=target.timeout_seconds)

@@ -107,7 +107,7 @@ def deidentify(
         _print(report)
 
 
-def _job(config: WorkerConfig, out: Path, secret: Path, options: SearchOptions) -> "Job":
+def _job(config: WorkerConfig, out: Path, secret: Path, options: SearchOptions) -> Job:
     from raflora.worker.deidentification import detection, input_records, lexicon, run, value_lists  # noqa: PLC0415
 
     lexicon.check_locale(options.locale)

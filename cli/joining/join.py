@@ -223,7 +223,7 @@ def _earlier_settings(file: Path, token: JoinToken) -> Settings:
     where = settings_of(WorkerConfig, file).coordinator
     try:
         earlier = parse_join_token(where.join_token or read_text(Path(where.join_token_file or "")))
-    except (BadJoinToken, ConfigError, OSError):  # a used token may have been deleted
+    except BadJoinToken, ConfigError, OSError:  # a used token may have been deleted
         earlier = token
     if earlier.authority != token.authority:
         raise ConfigError(

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from datetime import date, time
 from functools import reduce
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import tomlkit
 
@@ -17,7 +17,7 @@ from raflora.worker.config import WorkerConfig
 
 _HEADING = "Worker settings for one site. Run `raflora config worker --all` to list all settings."
 
-Settings: TypeAlias = dict[str, Any]  # by key, such as "data.train"
+type Settings = dict[str, Any]  # by key, such as "data.train"
 
 
 def worker_config(settings: Settings) -> WorkerConfig:

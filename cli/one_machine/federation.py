@@ -238,7 +238,7 @@ class _StatusPoller:
             self._run.children.check()
             raise
 
-    async def _report(self, stub: "status_pb2_grpc.StatusServiceAsyncStub", status: Status) -> None:
+    async def _report(self, stub: status_pb2_grpc.StatusServiceAsyncStub, status: Status) -> None:
         record = self._record
         if status.clients_known > len(record.clients):
             await self._report_joins(stub)
@@ -257,7 +257,7 @@ class _StatusPoller:
         self._report_failures(status)
         self._screen.moves(status)
 
-    async def _report_joins(self, stub: "status_pb2_grpc.StatusServiceAsyncStub") -> None:
+    async def _report_joins(self, stub: status_pb2_grpc.StatusServiceAsyncStub) -> None:
         known = {client.client_id for client in self._record.clients}
         page = await stub.ListClients(status_pb2.ListClientsRequest(page_size=_PAGE), timeout=_CALL_SECONDS)
         for client in page.clients:
@@ -265,7 +265,7 @@ class _StatusPoller:
                 self._record.clients.append(client)
                 self._screen.joined(client)
 
-    async def _report_rounds(self, stub: "status_pb2_grpc.StatusServiceAsyncStub", status: Status) -> None:
+    async def _report_rounds(self, stub: status_pb2_grpc.StatusServiceAsyncStub, status: Status) -> None:
         ended = _rounds_ended(status)
         reported = self._record.rounds[-1].round if self._record.rounds else self._run.rounds_before
         if ended <= reported:

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mappin
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
@@ -25,8 +25,6 @@ from raflora.common.settings import environment_for_sites, environment_without_l
 from raflora.common.system.environment import current_environment
 from raflora.common.system.fork_server import via_fork_server
 from raflora.common.system.processes import describe_exit, signal_all
-
-Result = TypeVar("Result")
 
 LAST_LINES = 12
 TERMINATE_SECONDS = 15.0  # between SIGTERM and SIGKILL
@@ -117,7 +115,7 @@ class Children:
             child.check()
 
 
-async def run_until_signal(work: Coroutine[Any, Any, Result], on_interrupt: Callable[[], None]) -> Result:
+async def run_until_signal[Result](work: Coroutine[Any, Any, Result], on_interrupt: Callable[[], None]) -> Result:
     """Return the result of `work`. SIGTERM and SIGHUP cancel it like Ctrl-C, which also stops its child processes."""
     running = asyncio.create_task(work)
     received: list[str] = []

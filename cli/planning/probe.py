@@ -3,7 +3,7 @@
 import json
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from cyclopts import Parameter
 from cyclopts.types import PositiveFloat, PositiveInt
@@ -42,8 +42,6 @@ from raflora.worker.trainer_protocol import DryRun, DryRunDone, ModelOrder
 
 MIN_STEPS = 3  # including two warm-up steps
 DEFAULT_MEMORY_SHARE = 0.9  # used if the coordinator does not report its own value
-
-Choice = TypeVar("Choice")
 
 
 @Parameter(name="*")
@@ -160,7 +158,9 @@ def _share_of_one_process(batch_size: int, processes: int) -> int:
     return batch_size // processes if batch_size % processes == 0 else batch_size
 
 
-def _choices_for(settings: WorkerConfig, key: str, choices: tuple[Choice, ...], chosen: Choice) -> tuple[Choice, ...]:
+def _choices_for[Choice](
+    settings: WorkerConfig, key: str, choices: tuple[Choice, ...], chosen: Choice
+) -> tuple[Choice, ...]:
     """Return all choices, or only `chosen` if the site has set this key explicitly."""
     return (chosen,) if key in settings.model.model_fields_set else choices
 

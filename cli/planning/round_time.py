@@ -32,10 +32,10 @@ class Work:
     parallel: float
     serial: float
 
-    def __add__(self, other: "Work") -> "Work":
+    def __add__(self, other: Work) -> Work:
         return Work(self.parallel + other.parallel, self.serial + other.serial)
 
-    def __mul__(self, count: float) -> "Work":
+    def __mul__(self, count: float) -> Work:
         return Work(self.parallel * count, self.serial * count)
 
     def seconds(self, workers: int) -> float:

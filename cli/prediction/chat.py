@@ -90,7 +90,7 @@ def chat(
     _converse(_Conversation(model, images, has_adapter, has_vision, has_history, is_json))
 
 
-def _converse(conversation: "_Conversation") -> None:
+def _converse(conversation: _Conversation) -> None:
     """Handle the messages until the user leaves. An error ends only a piped conversation."""
     for message in _messages():
         if message.strip() in ("/exit", "/quit", "/bye"):
@@ -120,14 +120,14 @@ def _has_history(export: Export, *, is_wanted: bool | None) -> bool:
 class _Conversation:
     """The history, and which of the two models answers."""
 
-    model: "Chat"
+    model: Chat
     images: list[dict[str, str]]  # for the next message
     has_adapter: bool
     has_vision: bool
     has_history: bool
     is_json: bool
-    _history: "list[Exchange]" = field(default_factory=list)
-    _last: "tuple[list[Exchange], Content] | None" = None  # the last question, and the history before it
+    _history: list[Exchange] = field(default_factory=list)
+    _last: tuple[list[Exchange], Content] | None = None  # the last question, and the history before it
     _speaker: str = "adapter"
 
     def handle(self, message: str) -> None:
@@ -165,12 +165,12 @@ class _Conversation:
         else:
             self._answer(self._history, self._with_images(""))
 
-    def _with_images(self, text: str) -> "Content":
+    def _with_images(self, text: str) -> Content:
         images = self.images
         self.images = []
         return [*images, {"type": "text", "text": text}] if images else text
 
-    def _answer(self, history: "list[Exchange]", question: "Content") -> None:
+    def _answer(self, history: list[Exchange], question: Content) -> None:
         self._last = (history, question)
         self._write(f"{self._speaker}> ")
         try:

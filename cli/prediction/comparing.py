@@ -26,7 +26,7 @@ _FIELDS = {"prediction": "text", "loss": "loss", "rouge_l": "rouge_l", "predicti
 _COLUMNS = [f"{model}{column}" for column in _FIELDS for model in ("base_", "")]
 
 
-def report_comparison(results: Results, survey: "Survey", out: Path | None, *, is_json: bool) -> None:
+def report_comparison(results: Results, survey: Survey, out: Path | None, *, is_json: bool) -> None:
     """Write the results to `out`, if it is given, and print them with their summary."""
     records = [record for _, record in results if record is not None]
     summary = summary_of(records)

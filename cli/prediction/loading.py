@@ -79,7 +79,7 @@ def load(
     max_new_tokens: int | None = None,
     data: Mapping[str, Any] | None = None,
     offline: bool = False,
-) -> "Predictor":
+) -> Predictor:
     """Load an exported model for predictions, with the preprocessing and the label names of its training.
 
     Args:
@@ -255,7 +255,7 @@ def _with_only_text(rows: Sequence[Row], export: Export) -> Export:
     return replace(export, config=config.model_copy(update={"text_column": texts[0]}), notes=(*export.notes, note))
 
 
-def inference_of(export: Export, base: BaseModelOptions, *, batch_size: int, max_new_tokens: int | None) -> "Inference":
+def inference_of(export: Export, base: BaseModelOptions, *, batch_size: int, max_new_tokens: int | None) -> Inference:
     """Find and verify the export's base model, without loading it. Raises ConfigError or ModelError."""
     folder = export.folder
     origin = export.origin

@@ -126,7 +126,7 @@ def _check_comparable(export: Export) -> None:
         raise ConfigError(f"--compare: {export.folder} has no adapter to switch off; export without --merged")
 
 
-def _checked(inference: "Inference", file: Path, given: dict[str, Any], *, reads_labels: bool) -> "Survey":
+def _checked(inference: Inference, file: Path, given: dict[str, Any], *, reads_labels: bool) -> Survey:
     """Check all records. Raises DataError, also for a column that was named with --set but does not exist."""
     from raflora.worker.prediction.records import survey_of, warn_unread_files  # noqa: PLC0415 - needs torch
 
@@ -144,7 +144,7 @@ def _checked(inference: "Inference", file: Path, given: dict[str, Any], *, reads
     return survey
 
 
-def _columns(inference: "Inference", survey: "Survey") -> OutputColumns:
+def _columns(inference: Inference, survey: Survey) -> OutputColumns:
     config = inference.config
     task = inference.task
     if inference.spec.input is Input.FEATURES:
@@ -156,7 +156,7 @@ def _columns(inference: "Inference", survey: "Survey") -> OutputColumns:
     return OutputColumns(task, inference.labels, survey.columns, bulky)
 
 
-def _report(inference: "Inference", survey: "Survey", tally: "Tally | None", out: Path, *, is_json: bool) -> None:
+def _report(inference: Inference, survey: Survey, tally: Tally | None, out: Path, *, is_json: bool) -> None:
     """Print what was written, and the metrics of the labeled records."""
     skipped = f", {survey.num_skipped} of them empty and without a prediction" if survey.num_skipped else ""
     lines = [f"Wrote {counted(survey.num_records, 'record')} to {plain(str(out))}{skipped}."]

@@ -5,7 +5,6 @@ All functions are pure. Names are passed on unescaped; each output escapes them 
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from raflora.cli.reports.metrics_text import TextTable
 from raflora.common.reports.counts import CountsStatus, explain_status
@@ -17,7 +16,7 @@ MAX_COLUMNS = 12  # sites side by side; the total and the findings cover all
 MAX_ROWS = 200  # classes
 _HIDDEN = "withheld"
 
-Summary: TypeAlias = DataSummary | federation_pb2.DataSummary
+type Summary = DataSummary | federation_pb2.DataSummary
 
 
 @dataclass(frozen=True)

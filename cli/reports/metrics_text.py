@@ -5,7 +5,6 @@ All functions are pure. Class names are passed on unescaped; each output escapes
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from raflora.cli.support.formatting import counted, plain
 from raflora.common.reports.report import beats_baseline, class_coverage, deciding_metric
@@ -42,7 +41,7 @@ GLOSSARY = (
     "sensitivity. Brackets hold 95 % intervals."
 )
 
-Points: TypeAlias = tuple[tuple[float, float], ...]
+type Points = tuple[tuple[float, float], ...]
 
 
 @dataclass(frozen=True)

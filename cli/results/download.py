@@ -83,7 +83,7 @@ async def _fill(part: PartFile, connection: Connection, request: status_pb2.Fetc
 
 def _parts(
     channel: grpc.aio.Channel, connection: Connection, request: status_pb2.FetchAdapterRequest
-) -> AsyncGenerator[status_pb2.FetchAdapterResponse, None]:
+) -> AsyncGenerator[status_pb2.FetchAdapterResponse]:
     return messages_of(status_pb2_grpc.StatusServiceStub(channel).FetchAdapter(request), connection)
 
 

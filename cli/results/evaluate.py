@@ -167,7 +167,7 @@ def is_merged(folder: Path) -> bool:
     return False
 
 
-def report_of(benchmark: "Benchmark", scores: "list[Score]") -> dict[str, Any]:
+def report_of(benchmark: Benchmark, scores: list[Score]) -> dict[str, Any]:
     """Return the scores and benchmark options for JSON output. Non-finite values become None."""
     return {
         "folder": str(benchmark.folder),
@@ -179,7 +179,7 @@ def report_of(benchmark: "Benchmark", scores: "list[Score]") -> dict[str, Any]:
     }
 
 
-def screen_of(benchmark: "Benchmark", scores: "list[Score]") -> Table:
+def screen_of(benchmark: Benchmark, scores: list[Score]) -> Table:
     """Render the scores as a table."""
     limited = f", at most {benchmark.limit} examples per task" if benchmark.limit else ""
     on = f" on {plain(benchmark.base_model)}" if benchmark.base_model else ", merged"

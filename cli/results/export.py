@@ -335,7 +335,7 @@ def _write_folder(
     return ExportResult(folder, files, origin, details, use, layers)
 
 
-def _plan_gguf(origin: Origin, form: ExportOptions, base: BaseModelOptions) -> "GgufExport":
+def _plan_gguf(origin: Origin, form: ExportOptions, base: BaseModelOptions) -> GgufExport:
     from raflora.cli.results.llama_cpp.export import plan_export  # noqa: PLC0415 - gguf is optional
 
     model = ModelConfig(path=_checkpoint_of(origin, form, base), revision=base.revision, offline=base.offline)

@@ -233,7 +233,7 @@ def record_from(message: status_pb2.PrivacyRecord) -> PrivacyRecord:
     return PrivacyRecord(tuple(sites), tuple(message.leakage))
 
 
-def origin_of_published(published: "PublishedAdapter", asked_of_sites: Sequence[str] = ()) -> Origin:
+def origin_of_published(published: PublishedAdapter, asked_of_sites: Sequence[str] = ()) -> Origin:
     """Build the record for an export by the coordinator itself, which includes no clients or evaluations."""
     manifest = published.manifest
     return Origin(

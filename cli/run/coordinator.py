@@ -105,7 +105,7 @@ def restart_process() -> NoReturn:
     os.execve(sys.executable, sys.orig_argv, environment_for_restart())  # noqa: S606 - our own command line
 
 
-def _export(folder: Path, published: "PublishedAdapter", asked: Sequence[str] = ()) -> None:
+def _export(folder: Path, published: PublishedAdapter, asked: Sequence[str] = ()) -> None:
     """Write an adapter as a standard PEFT folder, replacing the previous one. `raflora export --from` can read it."""
     manifest = published.manifest
     rank = published.adapter.rank

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from enum import Enum
 from pathlib import Path
 from types import MappingProxyType
-from typing import Annotated, Any, Literal, TypeAlias, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from cyclopts import App, Parameter
 from pydantic.fields import FieldInfo
@@ -27,8 +27,8 @@ OVERRIDES = (
     "Each key can also be set with `--set section.key=value`, which takes precedence, or with the environment\n"
     f"variable `{ENVIRONMENT_PREFIX}SECTION__KEY` (`{ENVIRONMENT_PREFIX}KEY` for top-level keys)."
 )
-SectionLinks: TypeAlias = Mapping[type[Section], str]  # section -> Markdown reference to where its keys are documented
-ShowsAll: TypeAlias = Annotated[bool, Parameter(name="--all", help="Print every setting, not only the everyday ones.")]
+type SectionLinks = Mapping[type[Section], str]  # section -> Markdown reference to where its keys are documented
+ShowsAll = Annotated[bool, Parameter(name="--all", help="Print every setting, not only the everyday ones.")]
 app = App(name="config", help="Print the settings reference of the coordinator or worker.")
 
 

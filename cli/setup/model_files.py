@@ -205,12 +205,12 @@ def _reading(model: str, name: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise MetadataUnavailable(f"{name} of {model} cannot be read ({error})") from None
-    except (ValueError, SafetensorError):
+    except ValueError, SafetensorError:
         raise MetadataUnavailable(f"{name} of {model} {_OTHER_FORMAT}") from None
 
 
 @contextmanager
-def _hub(model: str, name: str) -> Iterator["HfApi"]:
+def _hub(model: str, name: str) -> Iterator[HfApi]:
     """Yield an anonymous client of the Hub, and turn its errors into MetadataUnavailable."""
     if not (_HUB_ID.fullmatch(model) and hub_address()):
         raise MetadataUnavailable(f"there is no folder {model} on this machine, and it cannot be looked up on the Hub")
@@ -224,5 +224,5 @@ def _hub(model: str, name: str) -> Iterator["HfApi"]:
         raise MetadataUnavailable(f"the Hub does not serve {name} of {model} without a login ({why})") from None
     except (OSError, httpx.HTTPError, errors.SafetensorsParsingError) as error:
         raise MetadataUnavailable(f"{name} of {model} cannot be read ({error})") from None
-    except (httpx.InvalidURL, ImportError, ValueError):  # the text of these may quote the proxy's password
+    except httpx.InvalidURL, ImportError, ValueError:  # the text of these may quote the proxy's password
         raise MetadataUnavailable(f"{name} of {model} cannot be read: the ID or a proxy variable is invalid") from None

@@ -43,8 +43,8 @@ _PAGE_MARK = ": raflora experiment</title>"
 class _Comparison:
     """An experiment, its results and the folder that contains them."""
 
-    experiment: "ExperimentConfig"
-    outcome: "ExperimentOutcome"
+    experiment: ExperimentConfig
+    outcome: ExperimentOutcome
     folder: Path
     baseline: str
 
@@ -147,7 +147,7 @@ def _read(folder: Path, baseline: str) -> _Comparison:
     return _Comparison(experiment, outcome, folder, baseline)
 
 
-def _check_baseline(experiment: "ExperimentConfig", baseline: str) -> None:
+def _check_baseline(experiment: ExperimentConfig, baseline: str) -> None:
     names = [arm.name for arm in experiment.arms]
     if baseline and baseline not in names:
         raise ConfigError(f"--baseline {baseline}: the arms of {experiment.name} are {', '.join(names)}")

@@ -47,7 +47,7 @@ class ResolvedExperiment:
     decided: tuple[str, ...] = ()  # keys set by the command line or the environment
 
     @property
-    def on_cpu(self) -> "ResolvedExperiment":
+    def on_cpu(self) -> ResolvedExperiment:
         """The variant for a machine without a GPU."""
         others = {key: value for key, value in self.config.without_gpu.items() if key not in self.decided}
         return replace(self, config=self.config.model_copy(update={"without_gpu": others}).on_cpu())

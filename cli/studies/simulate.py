@@ -134,7 +134,7 @@ def select_variant(chosen: ResolvedExperiment, ray: str = "") -> ResolvedExperim
 
 def run_with_progress(
     chosen: ResolvedExperiment, folder: Path, options: SimulationOptions, console: Console
-) -> "ExperimentOutcome":
+) -> ExperimentOutcome:
     """Execute the remaining runs, and explain how to resume after Ctrl-C. Raises ConfigError or RunsFailed."""
     from raflora.cli.studies.screen import SimulationScreen  # noqa: PLC0415 - loads the coordinator's storage
     from raflora.simulation.executors.resources import ExperimentPaths  # noqa: PLC0415
@@ -165,9 +165,7 @@ def _check_results_folder(folder: Path) -> None:
         check_replaceable(folder / name, _TABLE_MARK)
 
 
-def _create_backend(
-    chosen: ResolvedExperiment, place: "ExperimentPaths", jobs: int | None, ray: str
-) -> "Backend | None":
+def _create_backend(chosen: ResolvedExperiment, place: ExperimentPaths, jobs: int | None, ray: str) -> Backend | None:
     """Return the backend that trains the clients of all runs, or None if each run has its own process."""
     from raflora.simulation.executors.process_backend import ProcessBackend  # noqa: PLC0415
     from raflora.simulation.executors.ray_backend import RayBackend  # noqa: PLC0415
@@ -203,7 +201,7 @@ def _preset_warning(chosen: ResolvedExperiment) -> str:
     )
 
 
-def failures_text(outcome: "ExperimentOutcome") -> Text:
+def failures_text(outcome: ExperimentOutcome) -> Text:
     """Return a line that counts the failed runs and explains how to retry them."""
     return Text(f"{counted(len(outcome.failures), 'run')} failed; run the same command again to retry.", "red")
 

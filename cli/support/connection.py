@@ -28,7 +28,7 @@ class Connection(connection.Connection):
 
 
 @asynccontextmanager
-async def admin_stub(options: Connection) -> AsyncIterator["admin_pb2_grpc.AdminServiceAsyncStub"]:
+async def admin_stub(options: Connection) -> AsyncIterator[admin_pb2_grpc.AdminServiceAsyncStub]:
     """Connect to the coordinator's AdminService."""
     async with connection.reach(options) as channel:
         yield admin_pb2_grpc.AdminServiceStub(channel)

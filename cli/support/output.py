@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
@@ -20,7 +20,6 @@ from raflora.cli.support.errors import Failed
 from raflora.common.errors import ConfigError
 
 Format = Literal["table", "json"]
-Item = TypeVar("Item")
 
 _WIDTH_WITHOUT_TERMINAL = 120  # pipes and logs have no width; this one keeps tables readable
 _SCORES = ("accuracy", "eval_loss", "train_loss")
@@ -46,7 +45,9 @@ def hint(sentence: str) -> None:
     print(sentence, file=sys.stderr, flush=True)
 
 
-def with_bar(items: Iterable[Item], doing: str, total: int | None, *, speed_seconds: float = 30) -> Iterator[Item]:
+def with_bar[Item](
+    items: Iterable[Item], doing: str, total: int | None, *, speed_seconds: float = 30
+) -> Iterator[Item]:
     """Yield the items, with a bar if standard error is a terminal. The speed is that of the last `speed_seconds`."""
     console = stderr_console()
     if not console.is_terminal:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings, read_toml
@@ -10,13 +10,12 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.config import WorkerConfig
 
 Role = Literal["worker", "coordinator"]
-Settings = TypeVar("Settings", WorkerConfig, CoordinatorConfig)
 _OF_A_COORDINATOR = frozenset({"rounds", "training", "adapter", "server"})
 _OF_A_WORKER = frozenset({"data", "rank", "coordinator", "policy"})
 YOUR_SCRIPT = "(your script)"  # placeholder trainer.script for a script that calls raflora.federate or raflora.join
 
 
-def settings_of(
+def settings_of[Settings: (WorkerConfig, CoordinatorConfig)](
     model: type[Settings],
     path: Path | None,
     *,

@@ -1,7 +1,7 @@
 """The chart of the sites' gains over local-only training, for the terminal and the dashboard. Pure."""
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from raflora.cli.reports.metrics_text import gains_words, mean_scope
 from raflora.cli.watching.summary import count_unreported_gains
@@ -14,7 +14,7 @@ MAX_BARS = 6
 _VERDICTS = {"better": "better", "worse": "worse", "unclear": "inconclusive"}
 
 
-SiteGain: TypeAlias = "Gain | pb.Gain"  # from the site's own file, or from the coordinator
+type SiteGain = Gain | pb.Gain  # from the site's own file, or from the coordinator
 
 
 @dataclass(frozen=True)

@@ -178,7 +178,7 @@ def _view_for(format: Format, console: Console) -> View:
     return LiveView(console) if console.is_terminal else LineView(console)
 
 
-def _changes(channel: grpc.aio.Channel, connection: Connection) -> AsyncGenerator[status_pb2.WatchStatusResponse, None]:
+def _changes(channel: grpc.aio.Channel, connection: Connection) -> AsyncGenerator[status_pb2.WatchStatusResponse]:
     call = status_pb2_grpc.StatusServiceStub(channel).WatchStatus(status_pb2.WatchStatusRequest())
     return messages_of(call, connection, silence_seconds=WATCH_SILENCE_SECONDS)
 

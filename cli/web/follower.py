@@ -97,9 +97,7 @@ class Follower:
         """Follow the coordinator until canceled, reconnecting with exponential backoff."""
         while True:
             try:
-                # Use a separate task: before Python 3.13, a failing TaskGroup can leave its parent task marked
-                # as canceled, which `_end_if_cancelled` would mistake for a request to stop.
-                await asyncio.create_task(self._follow_connection())
+                await self._follow_connection()
             except* (RafloraError, grpc.aio.AioRpcError, TimeoutError) as errors:
                 self._report_disconnect(self._describe(_first_of(errors)))
             _end_if_cancelled()
@@ -117,7 +115,7 @@ class Follower:
             group.create_task(self._watch(stub))
             group.create_task(self._read(stub))
 
-    async def _watch(self, stub: "StatusServiceAsyncStub") -> None:
+    async def _watch(self, stub: StatusServiceAsyncStub) -> None:
         """Store every status from the stream. Raises the error that ends the connection."""
         while True:
             is_over = False
@@ -132,7 +130,7 @@ class Follower:
                 raise Unavailable(f"coordinator {self._source.address} has stopped")
             await asyncio.sleep(FINISHED_SECONDS)
 
-    async def _read(self, stub: "StatusServiceAsyncStub") -> None:
+    async def _read(self, stub: StatusServiceAsyncStub) -> None:
         """Fetch new rounds and clients whenever the status changes."""
         has_all = False
         while True:
@@ -147,7 +145,7 @@ class Follower:
                 _print_status(f"read: {counted(rounds, 'round')}, {counted(sites, 'site')}")
                 has_all = True
 
-    async def _read_rounds(self, stub: "StatusServiceAsyncStub", status: pb.FederationStatus) -> None:
+    async def _read_rounds(self, stub: StatusServiceAsyncStub, status: pb.FederationStatus) -> None:
         last = status.last_round
         if self._board.history.is_another_than(last):
             self._board.begin_anew()
@@ -171,7 +169,7 @@ class Follower:
             history.add(last)
             self._board.version += 1
 
-    async def _read_clients(self, stub: "StatusServiceAsyncStub", status: pb.FederationStatus) -> None:
+    async def _read_clients(self, stub: StatusServiceAsyncStub, status: pb.FederationStatus) -> None:
         tick = asyncio.get_running_loop().time() // CLIENTS_SECONDS
         snapshot = (status.clients_known, status.clients_connected, status.last_round.round, tick)
         if snapshot == self._listed:

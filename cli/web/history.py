@@ -5,6 +5,7 @@ The database file is anonymous and disappears with the process, so no federation
 
 import json
 import sqlite3
+import weakref
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -64,7 +65,8 @@ class History:
         self._newest = _round_key(pb.RoundSummary())
         self.revision = 0  # incremented on every change
         # With an empty name, SQLite creates a private temporary file that disappears with the process.
-        self._database = sqlite3.connect("", isolation_level=None)
+        self._database = sqlite3.connect("", isolation_level=None, check_same_thread=False)
+        weakref.finalize(self, self._database.close)  # in the thread that happens to collect this
         self._database.executescript(f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -1000; {_TABLES}")
 
     @property

@@ -53,5 +53,5 @@ def parse_join_token(text: str) -> JoinToken:
         if not is_name(token.site):  # the site name is used in file names
             raise ValueError("invalid site name")
         return token
-    except (zlib.error, ValueError, TypeError):
+    except zlib.error, ValueError, TypeError:
         raise BadJoinToken("this join token is damaged; was the whole line copied?") from None

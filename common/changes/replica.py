@@ -12,6 +12,7 @@ are integers, whose product is exact with any BLAS. Rows stay rotated (remainder
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 import numpy as np
 
@@ -135,7 +136,7 @@ class Replica:
         yield layout.header
         yield from in_threads(piece_of, layout.shapes, num_values=self._layout.num_values)
 
-    def cosines(self, earlier: "Replica", name: str, rank: int) -> Array:
+    def cosines(self, earlier: Replica, name: str, rank: int) -> Array:
         """Estimate the cosines between the first directions of a factor here (rows) and in an earlier replica."""
         integers = (each._file.codes(name)[:rank, SCALE_BYTES:].view(_VALUE) for each in (self, earlier))
         now, before = (sampled(each, _COSINE_COLUMNS).astype(np.float32) for each in integers)
@@ -183,7 +184,7 @@ def _least_squares(wanted: Array, held: Array) -> Array:
 
 def _predicted(weights: Codes, held: Array) -> Array:
     scales, integers = from_integers(weights, _WEIGHT, "the patch")
-    exact = np.float32 if np.abs(integers).sum(axis=1).max() <= _EXACT_SUM else np.float64
+    exact: Any = np.float32 if np.abs(integers).sum(axis=1).max() <= _EXACT_SUM else np.float64
     rows: Array = np.matmul(integers, held, dtype=exact).astype(np.float32, copy=False)
     rows *= scales
     return rows

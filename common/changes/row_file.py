@@ -11,7 +11,6 @@ from functools import cached_property, partial
 from itertools import product
 from math import prod
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 
@@ -35,8 +34,8 @@ from raflora.common.lora.tensor_file import TensorFile, check_header, start_byte
 from raflora.common.recipe.adapter_steps import Role
 from raflora.common.system.threads import in_threads
 
-Piece: TypeAlias = bytes | memoryview
-Content: TypeAlias = bytes | Path
+type Piece = bytes | memoryview
+type Content = bytes | Path
 
 SCALE_BYTES = 4
 _NAMES = {Role.LORA_A: name_of_lora_A, Role.LORA_B: name_of_lora_B, Role.CORE: name_of_core}

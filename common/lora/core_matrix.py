@@ -14,7 +14,7 @@ Prior work: in Fed-SB (arXiv 2502.15436), clients train an r x r matrix between 
 import hashlib
 from collections.abc import Iterable, Mapping
 from math import ceil
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -175,7 +175,7 @@ def slice_core_names(modules: Iterable[str], tensors: Iterable[str]) -> frozense
 def core_delta(module: str, previous: Factors, core: np.ndarray[Any, Any]) -> Array:
     """Return what a core matrix between the global factors' directions adds to their lora_B, [out_features, rank]."""
     delta = factored_core_delta(module, previous, core)
-    return delta.lora_B @ delta.lora_A
+    return cast(Array, delta.lora_B @ delta.lora_A)
 
 
 def factored_core_delta(module: str, previous: Factors, core: np.ndarray[Any, Any]) -> Factors:

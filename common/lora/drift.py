@@ -12,7 +12,7 @@ a site that has none needs no special treatment.
 
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import TypeAlias
+from typing import cast
 
 import numpy as np
 
@@ -22,7 +22,7 @@ from raflora.common.lora.remainder import Remainder
 from raflora.common.recipe.versions import FIRST, Recipe
 from raflora.common.system.threads import single_threaded_blas
 
-Drift: TypeAlias = Mapping[str, Array]  # by the wire name of a core matrix, [global_rank, global_rank]
+type Drift = Mapping[str, Array]  # by the wire name of a core matrix, [global_rank, global_rank]
 
 NO_DRIFT: Drift = MappingProxyType({})
 
@@ -67,4 +67,4 @@ def drift_of(received: Mapping[str, Factors], result: Mapping[str, Factors], rec
 
 
 def _projected(factors: Factors, units: Factors) -> Array:
-    return (units.lora_B.T @ factors.lora_B) @ (factors.lora_A @ units.lora_A.T)
+    return cast(Array, (units.lora_B.T @ factors.lora_B) @ (factors.lora_A @ units.lora_A.T))

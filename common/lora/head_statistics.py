@@ -45,7 +45,7 @@ class HeadStatistics:
     sums: Numbers  # [num_classes, width], the sum of x by class
     second_moment: Numbers  # [width, width], the sum of x x^T over all classes
 
-    def __add__(self, other: "HeadStatistics") -> "HeadStatistics":
+    def __add__(self, other: HeadStatistics) -> HeadStatistics:
         return HeadStatistics(
             self.counts + other.counts, self.sums + other.sums, self.second_moment + other.second_moment
         )

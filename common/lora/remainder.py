@@ -17,7 +17,7 @@ from functools import cached_property, lru_cache
 from hashlib import shake_128
 from math import ceil
 from types import MappingProxyType
-from typing import Literal, TypeAlias, TypeVar, get_args
+from typing import Any, Literal, cast, get_args
 
 import ml_dtypes
 import numpy as np
@@ -29,11 +29,11 @@ from raflora.common.lora.codec import MAX_MAGNITUDE, Layout, decode, is_within, 
 from raflora.common.lora.tensor_file import TensorFile, check_header, start_bytes
 from raflora.common.system.threads import single_threaded_blas
 
-Codes: TypeAlias = NDArray[np.uint8]
-Remainder: TypeAlias = Mapping[str, Factors]  # by module, the effective factors of the directions above a rank
+type Codes = NDArray[np.uint8]
+type Remainder = Mapping[str, Factors]  # by module, the effective factors of the directions above a rank
 NO_REMAINDER: Remainder = MappingProxyType({})
-Precision: TypeAlias = Literal["coarse", "fine", "ternary", "rotated"]
-Ternary: TypeAlias = Literal["ternary", "rotated"]
+Precision = Literal["coarse", "fine", "ternary", "rotated"]
+Ternary = Literal["ternary", "rotated"]
 
 _LONGEST_BLOCK = 384  # values that share a scale; an outlier reduces the precision of its own block only
 _SCALE = np.dtype(ml_dtypes.bfloat16)
@@ -50,8 +50,6 @@ _ROTATION_SEED = b"raflora rotated remainder"
 _SAMPLE_SEED = b"raflora sampled columns"
 _SAMPLE_PER_ROW = 32  # columns; a fit to them leaves 1/32 more of the energy unexplained
 _MIN_SAMPLE = 1024
-
-_Number = TypeVar("_Number", bound=np.generic)
 
 
 @dataclass(frozen=True)
@@ -149,11 +147,11 @@ class RemainderLayout(TensorFile):
     global_rank: int
     precision: Precision = "coarse"  # if fine, each row of codes is followed by the codes of its error
 
-    def with_size(self, size_bytes: int) -> "RemainderLayout":
+    def with_size(self, size_bytes: int) -> RemainderLayout:
         """Return the layout of the first precision that has this size, or else this one."""
         return self.candidates(size_bytes)[0]
 
-    def candidates(self, size_bytes: int) -> list["RemainderLayout"]:
+    def candidates(self, size_bytes: int) -> list[RemainderLayout]:
         """Return the layouts of all precisions that have this size, or else this one. No message names a precision."""
         layouts = (replace(self, precision=precision) for precision in get_args(Precision))
         return [layout for layout in layouts if layout.size_bytes == size_bytes] or [self]
@@ -341,7 +339,7 @@ def _ternary_steps(blocks: Array) -> _Quantized:
     steps = (blocks > threshold).view(np.int8)
     steps -= (blocks < -threshold).view(np.int8)
     values[:] = steps
-    dtype = np.float64 if ((threshold > 0) & (threshold < _SMALLEST_SQUARED)).any() else np.float32
+    dtype: Any = np.float64 if ((threshold > 0) & (threshold < _SMALLEST_SQUARED)).any() else np.float32
     squares, kept = (np.vecdot(blocks, each, dtype=dtype)[..., None] for each in (blocks, values))
     scales = np.minimum(squares / np.maximum(kept, np.finfo(np.float32).tiny), MAX_MAGNITUDE)
     return _Quantized(scales.astype(_SCALE), steps, values)
@@ -400,7 +398,7 @@ def limited(values: Array) -> Array:
     return values if is_within(values, MAX_MAGNITUDE) else values.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE, out=values)
 
 
-def sampled(rotated: NDArray[_Number], per_row: int = _SAMPLE_PER_ROW) -> NDArray[_Number]:
+def sampled[Number: np.generic](rotated: NDArray[Number], per_row: int = _SAMPLE_PER_ROW) -> NDArray[Number]:
     """Return a fixed pseudorandom choice of columns, or all of a narrow matrix.
 
     After the rotation, no column matters more than another. Lengths, angles and least-squares fits of the rows are
@@ -410,7 +408,7 @@ def sampled(rotated: NDArray[_Number], per_row: int = _SAMPLE_PER_ROW) -> NDArra
     width = rotated.shape[1]
     if width < 2 * count:
         return rotated
-    return rotated.take(_sample(width, count), axis=1, mode="wrap")  # this mode is the fastest
+    return cast(NDArray[Number], rotated.take(_sample(width, count), axis=1, mode="wrap"))  # this mode is the fastest
 
 
 @lru_cache
@@ -429,7 +427,7 @@ def _signs(width: int) -> Array:
 def _hartley(rows: Array, *, out: Array) -> None:
     """Compute each row's Hartley transform, which is orthogonal, is its own inverse, and exists for every width."""
     half = np.empty_like(out, np.complex64, shape=(len(rows), rows.shape[1] // 2 + 1))
-    np.fft.rfft(rows, norm="ortho", out=half)  # type: ignore[arg-type]  # the stubs know only complex128
+    np.fft.rfft(rows, norm="ortho", out=half)
     mirrored = half[:, (rows.shape[1] - 1) // 2 : 0 : -1]
     with np.errstate():  # restores the size
         np.setbufsize(_BUFFERED_VALUES)

@@ -97,7 +97,7 @@ def _difference(start: bytes, expected: TensorFile) -> str:
     """Describe how a header differs from the expected one."""
     try:
         return _compared(_parse_header(start), expected)
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError, struct.error):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError, struct.error:
         return f"not a safetensors header of {len(expected.shapes)} tensors; the file is truncated or damaged"
 
 

@@ -17,14 +17,14 @@ and partial updates (common/recipe/) all keep that rule. Token layers have no mo
 from collections.abc import Iterable
 from functools import cache
 from math import isqrt
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, TensorShape
 
-Matrix: TypeAlias = NDArray[np.float64]
+type Matrix = NDArray[np.float64]
 
 MOMENTS = ".moments"  # the name suffix of a module's moments
 # These two define a secure sum's words, so no recipe can change them.

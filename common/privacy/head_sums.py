@@ -7,7 +7,7 @@ contribution is clipped to length 1, which changes nothing for a unit with a sin
 
 from dataclasses import dataclass
 from math import sqrt
-from typing import Self
+from typing import Self, cast
 
 import numpy as np
 
@@ -51,7 +51,7 @@ class Whitening:
 
     def shortened(self, rows: Numbers) -> Numbers:
         """Apply the linear part, which is symmetric."""
-        return rows + ((rows @ self.axes.T) * (self.factors - 1)) @ self.axes
+        return cast(Numbers, rows + ((rows @ self.axes.T) * (self.factors - 1)) @ self.axes)
 
 
 class HeadSum:

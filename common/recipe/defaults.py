@@ -5,11 +5,11 @@ keeps. Only the cores' `step_weights` are no setting: running federations read t
 """
 
 from dataclasses import dataclass, replace
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from raflora.common.tasks import CUSTOM, IMAGE_TEXT, SEQ2SEQ
 
-RecipeChoice: TypeAlias = Literal["4", "5"]
+RecipeChoice = Literal["4", "5"]
 
 
 @dataclass(frozen=True)

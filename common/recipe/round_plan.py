@@ -63,7 +63,7 @@ class Workload:
         """Return the records of the smallest round with this much work, in which every site rounds its blocks down."""
         return sum(floor(site.blocks * local_epochs + _TOLERANCE) * site.block_records for site in self.sites)
 
-    def skipping(self, plan: "RoundPlan") -> list[SiteWork]:
+    def skipping(self, plan: RoundPlan) -> list[SiteWork]:
         """Return the sites that skip some of these rounds."""
         return [site for site in self.sites if site.may_skip and site.blocks * plan.local_epochs < 1 - _TOLERANCE]
 

@@ -222,5 +222,5 @@ def recipe_named(name: str) -> Recipe:
     known: dict[str, Any] = {field.name: bool if field.type is bool else float for field in fields(Recipe)}
     try:
         return replace(VERSIONS[version], **{key: known[key](float(value)) for key, value in changes.items()})
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise ConfigError(f"recipe: {' '.join(overrides)}; expected numbers for some of {', '.join(known)}") from None

@@ -7,7 +7,6 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import hypot, sqrt
-from typing import TypeAlias
 
 from raflora.common.reports.report import Estimate, wilson
 
@@ -32,7 +31,7 @@ SENSITIVITY = sqrt(10)  # without fields and squares, a record moves at most 10 
 _BASELINE_UNITS = {EXACT_MATCH: 1, FIELD_F1: 1, ROUGE_L: 2}  # a record is in two terms of ROUGE-L's noised baseline
 _Z = 1.96
 _NOISE_MARGIN = 3  # standard deviations by which a noised number of records must exceed 0
-_Totals: TypeAlias = Mapping[tuple[str, str], float]  # by place
+type _Totals = Mapping[tuple[str, str], float]  # by place
 
 
 @dataclass(frozen=True)

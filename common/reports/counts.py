@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import TypeAlias
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.tasks import Target, task_spec
@@ -21,8 +20,8 @@ _FORMAT = 1
 _MAX_NUMBER_BITS = 56
 
 # The lowest score, the highest score and the number of records. A score is an integer that grows with the probability.
-Bin: TypeAlias = tuple[int, int, int]
-Histograms: TypeAlias = Mapping[int, tuple[Bin, ...]]  # by class index; bins ascend, and overlap in a sum
+type Bin = tuple[int, int, int]
+type Histograms = Mapping[int, tuple[Bin, ...]]  # by class index; bins ascend, and overlap in a sum
 
 
 class CountsStatus(StrEnum):

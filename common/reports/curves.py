@@ -7,14 +7,13 @@ a bin lies on each of its edges, and the others are taken to be spread evenly be
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from raflora.common.reports.counts import Bin
 
 _RESOLUTION = 0.02  # the distance between the points of a curve
 _DENSITY_UNITS = 1 << 96  # densities are integers, so that they cancel exactly where a bin ends
 
-Point: TypeAlias = tuple[float, float]
+type Point = tuple[float, float]
 
 
 @dataclass(frozen=True)

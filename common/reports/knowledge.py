@@ -52,7 +52,7 @@ class Knowledge:
         """Whether it lacks facts, or answers too few of the questions right."""
         return self.lacks_facts or self.num_right < _ENOUGH * self.num_questions
 
-    def leads(self, other: "Knowledge") -> bool:
+    def leads(self, other: Knowledge) -> bool:
         """Return whether this model knows clearly more of the same facts."""
         is_same = self.num_facts == other.num_facts
         return is_same and self.num_known - other.num_known > max(1, _NOISE * self.num_facts)

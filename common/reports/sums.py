@@ -2,9 +2,8 @@
 
 from collections.abc import Mapping, Sequence
 from math import fsum
-from typing import TypeAlias
 
-Sums: TypeAlias = Mapping[str, tuple[float, ...]]  # by the name of a quantity
+type Sums = Mapping[str, tuple[float, ...]]  # by the name of a quantity
 LEAKAGE = "leakage"  # the quantity of a leakage test
 ANSWER_SCORES = "answer_scores"  # the quantity of the round that scores generated answers
 

@@ -214,7 +214,7 @@ def _read(content: bytes, whose: str, fields: set[str] | None) -> dict[str, Any]
     """Parse a JSON object that has exactly these fields, or any fields if `fields` is None."""
     try:
         payload = json.loads(content)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         payload = None
     if not isinstance(payload, dict) or (fields is not None and set(payload) != fields):
         raise InvalidRequest(f"{whose}: not a secure aggregation message")
@@ -236,7 +236,7 @@ def _list(payload: Any, length: int, whose: str) -> Sequence[Any]:
 def _bytes(text: Any, length: int | None, whose: str) -> bytes:
     try:
         content = b64decode(text, validate=True)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidRequest(f"{whose}: a field is not valid base64") from None
     if length is not None and len(content) != length:
         raise InvalidRequest(f"{whose}: a field of {len(content)} bytes; {length} are expected")

@@ -6,13 +6,13 @@ Each change is clipped to this range before it is weighted, and the weights sum 
 
 from hashlib import shake_128
 from math import ceil, sqrt
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-Words: TypeAlias = NDArray[np.unsignedinteger[Any]]
-Numbers: TypeAlias = NDArray[np.float64]
+type Words = NDArray[np.unsignedinteger[Any]]
+type Numbers = NDArray[np.float64]
 
 WORD_BYTES = 2
 MAX_MEMBERS = 4096  # per sum; each member's rounding error takes one quantization step off the range

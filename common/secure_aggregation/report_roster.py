@@ -18,7 +18,6 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from hashlib import sha256
 from itertools import chain, combinations, islice
-from typing import TypeAlias
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -28,8 +27,8 @@ from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 from raflora.common.secure_aggregation.wide_sum import MAX_SUM
 
 # By part: its number of values, and the tag of the site's group. "": no group yet; None: the part is not fixed.
-Holdings: TypeAlias = Mapping[str, tuple[int, str | None]]
-Group: TypeAlias = frozenset[str]
+type Holdings = Mapping[str, tuple[int, str | None]]
+type Group = frozenset[str]
 
 MAX_PARTS = 80
 MAX_WORDS = 250_000  # a masked vector travels in one message

@@ -5,7 +5,6 @@ The 16-bit words of a training round are too coarse, because the covariance is a
 
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,7 +13,7 @@ from raflora.common.errors import OutOfBounds
 from raflora.common.secure_aggregation.quantization import Numbers
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 
-WideWords: TypeAlias = NDArray[np.uint64]
+type WideWords = NDArray[np.uint64]
 
 WIDE_WORD_BYTES = 8
 STEP = 2.0**-20  # the value of one unit of a word

@@ -3,13 +3,10 @@
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
-from typing import TypeVar
-
-Result = TypeVar("Result")
 
 
 @asynccontextmanager
-async def in_background(work: Awaitable[Result]) -> AsyncIterator[asyncio.Future[Result]]:
+async def in_background[Result](work: Awaitable[Result]) -> AsyncIterator[asyncio.Future[Result]]:
     """Run `work` during the block, then cancel it and wait for its end. Only its `result()` raises its errors."""
     task = asyncio.ensure_future(work)
     try:
@@ -19,7 +16,7 @@ async def in_background(work: Awaitable[Result]) -> AsyncIterator[asyncio.Future
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def first_to_end(*works: Awaitable[Result]) -> Result:
+async def first_to_end[Result](*works: Awaitable[Result]) -> Result:
     """Return the result of the work that ends first, or of the earliest given among several. The rest are canceled."""
     tasks = [asyncio.ensure_future(work) for work in works]
     try:

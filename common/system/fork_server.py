@@ -103,7 +103,7 @@ class _ForkServer:
                 return self._fork(connection, request, pipes)
             others = sorted(name for name in {*theirs, *ours} if theirs.get(name) != ours.get(name))
             print("not forked: libraries were loaded with a different", *others, file=sys.stderr, flush=True)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass  # the client has exited, possibly in the middle of its request
         finally:
             for pipe in pipes:

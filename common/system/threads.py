@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from threadpoolctl import ThreadpoolController
 
@@ -15,8 +15,6 @@ from raflora.common.system.resource_limits import usable_cores
 MAX_THREADS = 8  # each holds one layer's matrices, and all share the GIL between NumPy's calls
 _MIN_VALUES = 1 << 15  # per item; smaller ones spend their time in Python
 
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 _controller = cache(ThreadpoolController)  # creating one inspects every loaded library
 _lock = threading.Lock()
 _limits: list[Any] = []  # one entry per thread inside; the first has the original limit
@@ -28,10 +26,12 @@ def num_threads() -> int:
     return min(MAX_THREADS, usable_cores())
 
 
-def in_threads(function: Callable[[_Item], _Result], items: Iterable[_Item], *, num_values: int) -> Iterator[_Result]:
+def in_threads[Item, Result](
+    function: Callable[[Item], Result], items: Iterable[Item], *, num_values: int
+) -> Iterator[Result]:
     """Yield the results in order, with few of them in memory. `num_values` is the size of all items together."""
 
-    def compute(item: _Item) -> _Result:
+    def compute(item: Item) -> Result:
         with single_threaded_blas():
             return function(item)
 
@@ -39,7 +39,7 @@ def in_threads(function: Callable[[_Item], _Result], items: Iterable[_Item], *, 
     if num_values < _MIN_VALUES * len(listed):
         yield from map(compute, listed)
         return
-    pending = deque[Future[_Result]]()
+    pending = deque[Future[Result]]()
     with ThreadPoolExecutor(num_threads(), thread_name_prefix="layer") as pool:
         for item in listed:
             pending.append(pool.submit(compute, item))

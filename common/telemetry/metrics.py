@@ -53,7 +53,7 @@ def counter(name: str, help: str, value: float) -> Reading:
 class _Collector:
     read: Callable[[], Iterable[Reading]]
 
-    def collect(self) -> "Iterator[Metric]":
+    def collect(self) -> Iterator[Metric]:
         """Yield the current metrics. prometheus_client calls this from one of its server threads."""
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily  # noqa: PLC0415
 

@@ -141,7 +141,7 @@ class Trackers:
         self._feeders = [_SinkFeeder(name, open_sink) for name, open_sink in open_sinks]
 
     @classmethod
-    def of(cls, config: TrackingConfig, run: Run) -> "Trackers":
+    def of(cls, config: TrackingConfig, run: Run) -> Trackers:
         """Create the configured trackers. Usually there are none, which costs nothing."""
         sinks: list[tuple[str, Callable[[], Sink]]] = []
         if config.tensorboard is not None:
@@ -352,7 +352,7 @@ def _runs_in(folder: Path) -> dict[str, str]:
     """Return the stored run id for each destination. If the file is unreadable, new runs are started."""
     try:
         kept = json.loads((folder / _RUNS).read_text(encoding="utf-8"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return {str(place): str(run) for place, run in kept.items()} if isinstance(kept, dict) else {}
 

@@ -64,7 +64,7 @@ class Tls:
         """What changes when one of the files is rewritten."""
         return tuple(map(file_stamp_of, (self.ca_file, self.certificate_file, self.key_file)))
 
-    def read(self) -> "Pem":
+    def read(self) -> Pem:
         """Read the current content of the files. Raises ConfigError if a file cannot be read."""
         return Pem(_read(self.ca_file), _read(self.certificate_file), _read(self.key_file))
 
@@ -99,7 +99,7 @@ def client_options(keepalive: Keepalive, address: str = "") -> Options:
     ]
 
 
-def _proxy_options(proxy: "Proxy | None") -> Options:
+def _proxy_options(proxy: Proxy | None) -> Options:
     if proxy is None:
         return [("grpc.enable_http_proxy", 0)]
     login = [("grpc.http_connect_headers", f"Proxy-Authorization:{proxy.authorization}")] if proxy.authorization else []
@@ -200,7 +200,7 @@ def is_this_machine(address: str) -> bool:
     return is_loopback(address) or host_of(address).lower() in {"0.0.0.0", "::", socket.gethostname().lower()}  # noqa: S104
 
 
-def proxy_of(address: str) -> "Proxy | None":
+def proxy_of(address: str) -> Proxy | None:
     """Return the proxy through which this address is reached, or None. This machine is always reached directly."""
     if is_this_machine(address):
         return None

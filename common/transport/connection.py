@@ -8,7 +8,6 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TypeVar
 
 import grpc
 import grpc.aio
@@ -33,9 +32,6 @@ from raflora.v1 import status_pb2, status_pb2_grpc
 _REFUSALS = frozenset(
     {grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED}
 )
-
-Request = TypeVar("Request")
-Message = TypeVar("Message")
 
 
 @dataclass(frozen=True)
@@ -148,9 +144,9 @@ def error_of(error: grpc.aio.AioRpcError, connection: Connection) -> RafloraErro
     return typed
 
 
-async def messages_of(
+async def messages_of[Request, Message](
     call: grpc.aio.UnaryStreamCall[Request, Message], connection: Connection, *, silence_seconds: float = 0.0
-) -> AsyncGenerator[Message, None]:
+) -> AsyncGenerator[Message]:
     """Yield a stream's messages. Close the generator (`aclosing`) to cancel the call.
 
     Raises Unavailable if the first message takes longer than the timeout, or a later one takes longer than both

@@ -9,12 +9,9 @@ import threading
 from collections.abc import AsyncGenerator, Callable, Generator
 from concurrent.futures import Executor, Future
 from itertools import islice
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-async def one_ahead(pieces: Generator[T]) -> AsyncGenerator[T, None]:
+async def one_ahead[T](pieces: Generator[T]) -> AsyncGenerator[T]:
     """Iterate over a blocking generator, producing each piece while the previous one is used. Closes the generator."""
     source = _Source(pieces)
     pending = _in_thread(source, 2)  # ask for two: most files are one piece, and this also detects their end
@@ -98,7 +95,7 @@ class _Piece:
         except RuntimeError as error:  # the pool is shut down, and waiters must be notified
             self.end(error)
 
-    def is_followed_by(self, follower: "_Piece") -> None:
+    def is_followed_by(self, follower: _Piece) -> None:
         """Set the job that runs next. If this job has already finished, the follower is handled immediately."""
         with self._lock:
             if not self._is_over:
@@ -137,7 +134,7 @@ def _start_follower(error: BaseException | None, follower: _Piece | None) -> Non
         follower.end(error)
 
 
-class _Source(Generic[T]):
+class _Source[T]:
     """A blocking generator that is closed once it is abandoned and idle. A running generator cannot be closed."""
 
     def __init__(self, pieces: Generator[T]) -> None:
@@ -167,11 +164,11 @@ class _Source(Generic[T]):
                 self._in_use.release()
 
 
-def _in_thread(source: _Source[T], most: int) -> asyncio.Future[list[T]]:
+def _in_thread[T](source: _Source[T], most: int) -> asyncio.Future[list[T]]:
     return asyncio.ensure_future(asyncio.to_thread(source.some, most))
 
 
-async def _ended(future: asyncio.Future[T]) -> None:
+async def _ended[T](future: asyncio.Future[T]) -> None:
     await asyncio.wait({future})
     if not future.cancelled():
         future.exception()  # retrieve the exception, so that asyncio does not log it as never retrieved

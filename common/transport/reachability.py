@@ -268,7 +268,7 @@ def _why_rejected(pem: Pem, now: float) -> str:
         return "the coordinator requires a certificate, but this side has none: use a join token or certificate files"
     try:
         mine = describe(pem.certificate)
-    except (ConfigError, NotAuthenticated):
+    except ConfigError, NotAuthenticated:
         return "the coordinator does not accept this side's certificate, which cannot be read"
     if now > mine.not_after:
         return f"this side's certificate has expired ({mine.validity(now)})"

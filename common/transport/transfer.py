@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from functools import partial
 from io import FileIO
 from pathlib import Path
-from typing import TypeVar
 
 from raflora.common.errors import CorruptTransfer, InvalidRequest, TooBusy, UnknownBlob, WrongOffset, WrongSize
 from raflora.common.system.digests import Hasher
@@ -22,7 +21,6 @@ from raflora.common.system.failpoints import reach
 CHUNK_BYTES = 1 << 20  # well under gRPC's 4 MiB default, so no side must raise it
 SYNC_BYTES = 16 << 20  # the fsync interval; at most this much is resent after a crash
 WRITE_BACK_BYTES = 1 << 20  # write-back starts in steps of this size, long before the fsync waits for it
-Piece = TypeVar("Piece", bound=Sized)
 
 
 def check_digest(digest: str, whose: str) -> str:
@@ -40,7 +38,9 @@ def chunks_of(path: Path, offset: int = 0) -> Generator[bytes]:
     return pieces_of(path, offset, FileIO.read, CHUNK_BYTES)
 
 
-def pieces_of(path: Path, offset: int, read: Callable[[FileIO, int], Piece], piece_bytes: int) -> Generator[Piece]:
+def pieces_of[Piece: Sized](
+    path: Path, offset: int, read: Callable[[FileIO, int], Piece], piece_bytes: int
+) -> Generator[Piece]:
     """Yield pieces like `chunks_of`, but read them with `read` and end them at multiples of `piece_bytes`."""
     try:
         file = path.open("rb", buffering=0)
@@ -54,7 +54,7 @@ def pieces_of(path: Path, offset: int, read: Callable[[FileIO, int], Piece], pie
         yield from pieces_from(partial(read, file), offset, piece_bytes)
 
 
-def pieces_from(
+def pieces_from[Piece: Sized](
     read: Callable[[int], Piece], offset: int, piece_bytes: int, most_bytes: int | None = None
 ) -> Generator[Piece]:
     """Yield aligned pieces from an open file that is positioned at `offset`, up to `most_bytes` in total."""

@@ -2,10 +2,10 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
 # In order: no decomposition; QR and SVD of the stack; Golub-Kahan iteration on the factors; SVD of the dense product.
-SvdAlgorithm: TypeAlias = Literal["none", "exact", "iteration", "dense"]
+SvdAlgorithm = Literal["none", "exact", "iteration", "dense"]
 
 
 @dataclass(frozen=True)

@@ -23,7 +23,7 @@ own d, usual change and pace (`_Factor`). A partition is scaled by whichever of 
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from math import inf, sqrt
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -38,7 +38,7 @@ from raflora.common.recipe.versions import Recipe
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.updates import Part
 
-Span: TypeAlias = tuple[int, int]  # a half-open range of rank indices
+type Span = tuple[int, int]  # a half-open range of rank indices
 
 NON_LORA: Span = (0, 0)  # the empty range, which stands for the non-LoRA tensors
 _FIRST_PACE = 1.0
@@ -124,7 +124,7 @@ class Clipping:
         return {part.client_id: part for part in sorted(self.clipped, key=lambda part: part.times)}
 
     @classmethod
-    def from_json(cls, content: Mapping[str, Any]) -> "Clipping":
+    def from_json(cls, content: Mapping[str, Any]) -> Clipping:
         """Rebuild an instance from the output of `asdict`."""
         clipped = tuple(Clipped(**each) for each in content.get("clipped", ()))
         return cls(**{**content, "clipped": clipped, "factor_paces": tuple(content.get("factor_paces", ()))})

@@ -39,7 +39,7 @@ class UpdateContent(ABC):
         """Return the squared change of a fully trained tensor or a core matrix."""
         return float(square_of(previous, [self.tensor(name)])[0])
 
-    def only(self, module: str, tensors: Collection[str]) -> "UpdateContent":  # noqa: ARG002
+    def only(self, module: str, tensors: Collection[str]) -> UpdateContent:  # noqa: ARG002
         """Return content with at least this module and those of these tensors that the update holds."""
         return self
 

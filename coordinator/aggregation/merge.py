@@ -6,7 +6,7 @@ and take one SVD. The result depends only on the inputs, not on the map function
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from raflora.common.errors import AdapterMismatch, NotFinite
 from raflora.common.lora.adapter import Adapter, Array, Factors
@@ -21,14 +21,11 @@ from raflora.coordinator.aggregation.report import Participation, RoundReport, r
 from raflora.coordinator.aggregation.stacking import canonical, decompose
 from raflora.coordinator.aggregation.terms import ModuleRound
 
-_S = TypeVar("_S")
-_T = TypeVar("_T")
-
 
 class MapFunction(Protocol):
     """A map function that runs in this process or in a pool and returns results in input order."""
 
-    def __call__(self, function: Callable[[_S], _T], each: Sequence[_S], /) -> Iterable[_T]:
+    def __call__[S, T](self, function: Callable[[S], T], each: Sequence[S], /) -> Iterable[T]:
         """Apply the function to every item."""
 
 
@@ -52,7 +49,7 @@ class RoundInputs(Protocol):
     def tensor(self, name: str, previous: Array) -> Array:
         """Return the sites' mean of a fully trained tensor."""
 
-    def only(self, module: str) -> "RoundInputs":
+    def only(self, module: str) -> RoundInputs:
         """Return what one module needs, which is cheaper to send to another process."""
 
     def participation(self, levels: tuple[int, ...]) -> Participation:
@@ -83,7 +80,7 @@ class RoundMerge:
             merged = dict(zip((job.name for job in jobs), run(merge_module, jobs), strict=True))
         return self.result(merged, self.tensors())
 
-    def jobs(self) -> list["ModuleJob"]:
+    def jobs(self) -> list[ModuleJob]:
         """Return one job per module."""
         make_method(self.options)  # reject an unknown method here rather than inside a pool
         previous = self.previous
@@ -110,7 +107,7 @@ class RoundMerge:
         """Return a module's previous factors as the sites received them."""
         return balanced(module, previous) if self.is_balanced else previous
 
-    def _only(self, name: str) -> "RoundMerge":
+    def _only(self, name: str) -> RoundMerge:
         momentum = self.momentum and self.momentum.of_module(name)
         return replace(
             self, previous=only_module(self.previous, name), inputs=self.inputs.only(name), momentum=momentum

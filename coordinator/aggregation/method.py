@@ -6,14 +6,14 @@ files, client names or rounds.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.certificate import NOTHING_DECOMPOSED, MergeCertificate
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.terms import Rule
 
-Shrinkage: TypeAlias = Literal["weight-floor", "sqrt-share", "share", "effective-owners"]
+Shrinkage = Literal["weight-floor", "sqrt-share", "share", "effective-owners"]
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class MethodOptions:
 
 
 # Arguments: the previous global factors, the clients' effective factors (scaling folded in) and their num_examples.
-Merge: TypeAlias = Callable[[Factors, Sequence[Factors], Sequence[int]], MergedModule]
+type Merge = Callable[[Factors, Sequence[Factors], Sequence[int]], MergedModule]
 
 
 @dataclass(frozen=True)
@@ -68,6 +68,6 @@ class MethodFactory:
     settings: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, method: Method) -> "MethodFactory":
+    def of(cls, method: Method) -> MethodFactory:
         """Return the factory of a method that has no settings."""
         return cls(method.name, lambda _: method)

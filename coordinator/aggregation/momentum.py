@@ -42,7 +42,7 @@ class Momentum:
     earlier: Adapter | StoredAdapter
     is_nesterov: bool = False
 
-    def of_module(self, name: str) -> "Momentum":
+    def of_module(self, name: str) -> Momentum:
         """Return the part that one module needs, which is cheaper to send to another process."""
         return replace(self, earlier=only_module(self.earlier, name))
 

@@ -57,7 +57,7 @@ class RoundReport:
         return asdict(self)
 
     @classmethod
-    def from_json(cls, content: Mapping[str, Any]) -> "RoundReport":
+    def from_json(cls, content: Mapping[str, Any]) -> RoundReport:
         """Rebuild a report from the output of `to_json`."""
         partitions = tuple(RankPartition(**partition) for partition in content["partitions"])
         certificate = RoundCertificate(**content.get("certificate", {}))

@@ -10,7 +10,7 @@ from functools import cached_property
 from hashlib import sha256
 from math import hypot, inf, prod
 from pathlib import Path
-from typing import TypeVar
+from typing import cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -37,8 +37,6 @@ from raflora.coordinator.aggregation.momentum import Momentum
 from raflora.coordinator.aggregation.report import Participation
 from raflora.coordinator.aggregation.summed_changes import SummedChanges, SummedPiece
 from raflora.coordinator.aggregation.terms import ModuleRound
-
-Word = TypeVar("Word", np.uint16, np.uint32, np.uint64)
 
 _UNMASKED_WORDS = 1 << 19  # in one job; a whole number of AES blocks
 
@@ -81,9 +79,9 @@ class MaskedSum:
 
     def tensor(self, name: str, previous: Array) -> Array:
         """See RoundInputs."""
-        return (previous + self.changes[name].reshape(previous.shape)).astype(np.float32)
+        return cast(Array, (previous + self.changes[name].reshape(previous.shape)).astype(np.float32))
 
-    def only(self, module: str) -> "MaskedSum":
+    def only(self, module: str) -> MaskedSum:
         """See RoundInputs."""
         return replace(self, changes=self.changes.only(module)) if isinstance(self.changes, SummedChanges) else self
 
@@ -244,7 +242,9 @@ class _Unmasking:
         answers = sorted(inputs.openings.items())[: self._roster.threshold]
         self._answers = {self._roster.places[holder]: opening for holder, opening in answers}
 
-    def total(self, segment: int, offset: int, count: int, word: type[Word]) -> NDArray[Word]:
+    def total[Word: (np.uint16, np.uint32, np.uint64)](
+        self, segment: int, offset: int, count: int, word: type[Word]
+    ) -> NDArray[Word]:
         """Return the unmasked sum of one segment over its senders. It starts at word `offset` of every vector."""
         total = np.zeros(count, word)
         arrived = self._inputs.vectors

@@ -70,7 +70,7 @@ class SiteUpdates:
         """See RoundInputs."""
         return _average(self._clipped(name, previous), [site.num_examples for site in self.sites])
 
-    def only(self, module: str) -> "SiteUpdates":
+    def only(self, module: str) -> SiteUpdates:
         """See RoundInputs."""
         if not isinstance(self.sites[0].content, HeldUpdate):
             return self

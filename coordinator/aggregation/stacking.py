@@ -8,7 +8,6 @@ those of P, the previous global adapter. Factors of different clients are never 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeAlias
 
 import numpy as np
 
@@ -36,7 +35,7 @@ class Weights:
 
 
 # Arguments: the clients' ranks, their num_examples and the global rank.
-WeightRule: TypeAlias = Callable[[Sequence[int], Sequence[int], int], Weights]
+type WeightRule = Callable[[Sequence[int], Sequence[int], int], Weights]
 
 
 def shares_of(num_examples: Sequence[int]) -> Matrix:

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import sqrt
+from typing import Any
 
 import numpy as np
 
@@ -29,7 +30,8 @@ class SummedPiece:
         """Fill an array of the piece's shape with the mean change."""
         piece = self.piece
         if self.roster.change_bounds:
-            from_narrow_words(self.words, piece.width, self._bound, out=target.T if piece.is_scaled else target)
+            rows: Any = target.T if piece.is_scaled else target
+            from_narrow_words(self.words, piece.width, self._bound, out=rows)
         else:
             target[:] = self._wide_mean().reshape(piece.shape)
 
@@ -58,14 +60,14 @@ class SummedChanges(Mapping[str, Matrix]):
     rank: int
 
     @classmethod
-    def of(cls, tensors: Mapping[str, Matrix], pieces: Iterable[SummedPiece], rank: int) -> "SummedChanges":
+    def of(cls, tensors: Mapping[str, Matrix], pieces: Iterable[SummedPiece], rank: int) -> SummedChanges:
         """Group the pieces by factor."""
         factors: dict[str, list[SummedPiece]] = {}
         for each in pieces:
             factors.setdefault(each.piece.name, []).append(each)
         return cls(tensors, factors, rank)
 
-    def only(self, module: str) -> "SummedChanges":
+    def only(self, module: str) -> SummedChanges:
         """Return the changes of one module."""
         tensors = {name: self.tensors[name] for name in self.tensors.keys() & {name_of_core(module)}}
         factors = {name: self.factors[name] for name in (name_of_lora_A(module), name_of_lora_B(module))}

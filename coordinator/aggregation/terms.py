@@ -5,7 +5,6 @@ A rule decomposes nothing: merge.py adds the core matrix and the momentum to its
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeAlias
 
 import numpy as np
 
@@ -44,7 +43,7 @@ class ModuleRound:
         return Factors((lora_A / totals[:, None]).astype(np.float32), (lora_B / totals).astype(np.float32))
 
     @classmethod
-    def of(cls, started: Factors, updates: Sequence[Factors], num_examples: Sequence[int]) -> "ModuleRound":
+    def of(cls, started: Factors, updates: Sequence[Factors], num_examples: Sequence[int]) -> ModuleRound:
         """Describe a round whose updates can be read."""
         return cls(started, [part.rank for part in parts_of(updates)], num_examples, updates)
 
@@ -61,11 +60,11 @@ class Terms:
     core_change: Factors | None = None  # their product is [out_features, global_rank]
 
     @classmethod
-    def of(cls, factors: Factors) -> "Terms":
+    def of(cls, factors: Factors) -> Terms:
         """Return the product of these factors, which have the global rank, as the whole aggregate."""
         return cls(np.zeros(factors.rank), [WeightedPart(InMemoryPart(factors), np.ones(factors.rank))])
 
-    def times(self, factor: float) -> "Terms":
+    def times(self, factor: float) -> Terms:
         """Return a multiple of the sum."""
         parts = [replace(each, weights=factor * each.weights) for each in self.parts]
         core = self.core_change
@@ -73,4 +72,4 @@ class Terms:
         return Terms(factor * self.previous, parts, core_change)
 
 
-Rule: TypeAlias = Callable[[ModuleRound], Terms]
+type Rule = Callable[[ModuleRound], Terms]

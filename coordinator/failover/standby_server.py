@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 import grpc.aio
@@ -40,7 +40,6 @@ _DATABASE_UNREACHABLE = DatabaseAway(
 _NO_RETRY = ("grpc-retry-pushback-ms", "-1")  # disables gRPC's retries, which would get the same response
 
 log = structlog.get_logger()
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
@@ -111,7 +110,7 @@ class LeaderCandidate:
     async def _acquire(self, wait_seconds: float) -> Term | None:
         return await self._query(partial(self._leader_lock.take, wait_seconds))
 
-    async def _query(self, query: Callable[[], _T]) -> _T | None:
+    async def _query[T](self, query: Callable[[], T]) -> T | None:
         """Run a query on the journal's database server. Returns None after a pause if it is unreachable or full."""
         asked_at = time.monotonic()
         try:
@@ -126,7 +125,7 @@ class LeaderCandidate:
             await asyncio.sleep(_PAUSE_SECONDS)
             return None
 
-    async def _run_watched(self, query: Callable[[], _T]) -> _T:
+    async def _run_watched[T](self, query: Callable[[], T]) -> T:
         """Run a query in the thread, and close the connections whenever the response is overdue.
 
         libpq has no timeout for a response, and TCP keepalives do not detect a dead server behind a live proxy.
@@ -189,9 +188,9 @@ class LeaderCandidate:
         return True
 
 
-async def unless_stopped(
-    stopping: asyncio.Event, work: Awaitable[_T | None], leadership: Leadership | None = None
-) -> _T | None:
+async def unless_stopped[T](
+    stopping: asyncio.Event, work: Awaitable[T | None], leadership: Leadership | None = None
+) -> T | None:
     """Return the work's result, or None as soon as `stopping` is set. Raises NotLeader if the leadership is lost."""
     task = asyncio.ensure_future(work)
     stopped = asyncio.create_task(stopping.wait())

@@ -5,7 +5,6 @@ cannot rewrite a federation's history. Event names are permanent, and an unknown
 """
 
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.gains import GainReported, RetentionReported
@@ -272,7 +271,7 @@ class InvitedAwaited:
     invited: Invited
 
 
-Event: TypeAlias = (
+Event = (
     FederationFounded
     | RulesChanged
     | ClientJoined

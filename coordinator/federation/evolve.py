@@ -1,7 +1,7 @@
 """How each event changes the state. A replay is `evolve` applied to the journal's events in order."""
 
 from dataclasses import replace
-from typing import TypeAlias, assert_never
+from typing import assert_never
 
 from raflora.common.modes import Protection
 from raflora.common.reports.sums import LEAKAGE
@@ -84,7 +84,7 @@ def evolve(state: State, event: events.Event) -> State:  # noqa: C901, PLR0912 -
             return _evolve_course(state, event)
 
 
-_CourseEvent: TypeAlias = (
+type _CourseEvent = (
     events.FederationStopped
     | events.FederationReopened
     | events.LeasesSkipped

@@ -114,7 +114,7 @@ class RetentionReported:
     round: int
     retention: Retention
 
-    def replaces(self, earlier: "RetentionReported | None") -> bool:
+    def replaces(self, earlier: RetentionReported | None) -> bool:
         """Return whether this check is shown. Rounding differs between the sites, and the worst result counts."""
         return earlier is None or earlier.round != self.round or self._severity > earlier._severity
 

@@ -54,12 +54,12 @@ class Head:
         """For each counted client, the last round whose adapter lacks its statistics."""
         return {name: self.asked.get(name, Asked()).after_round for name in self.counted}
 
-    def back_at(self, number: int) -> "Head":
+    def back_at(self, number: int) -> Head:
         """Return a copy for the time after a rollback to this round. The sum keeps all statistics."""
         is_older = self.after_round >= max(1, number)  # round 0 has the head that was computed before round 1
         return replace(self, adapter_digest="", is_outdated=is_older and bool(self.statistics_digest))
 
-    def asking(self, opened: OpenRound, after_round: int) -> "Head":
+    def asking(self, opened: OpenRound, after_round: int) -> Head:
         """Return a copy that records an exchange that has just opened."""
         names = (assignment.client_id for assignment in opened.assignments)
         asked = {name: Asked(self.asked.get(name, Asked()).times + 1, after_round) for name in names}
@@ -76,7 +76,7 @@ class Head:
             found[name] = weakest(found.get(name), claim) if name in counted else claim
         return {name: claim for name, claim in found.items() if claim is not None}
 
-    def after(self, ended: OpenRound) -> "Head":
+    def after(self, ended: OpenRound) -> Head:
         """Return a copy that records which clients of a finished exchange must not be asked again."""
         # Two secure sums that differ in one member would reveal that member's statistics.
         final = (a.client_id for a in ended.assignments if a.failure.startswith(DECLINED) or (a.keys and a.update))

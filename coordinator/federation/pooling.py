@@ -50,7 +50,7 @@ class EvaluationClosed:
     @classmethod
     def of(
         cls, state: State, now: float, secure: SecureSum | None = None, totals: Sequence[Evaluation] = ()
-    ) -> "EvaluationClosed":
+    ) -> EvaluationClosed:
         """Close the open evaluation, pooling what it has received with the `totals` of its secure sum."""
         copies = () if state.open and state.open.quantity else copies_in(state)  # their other records differ
         clear = _weighted_scores(state) if state.is_scoring else [result.sums for result in _readable(state, copies)]

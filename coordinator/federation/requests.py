@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from math import isfinite
-from typing import Any, TypeAlias
+from typing import Any
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.reports.retention import Retention
@@ -39,7 +39,7 @@ class Outcome(StrEnum):
     ROUND_CLOSED = "round_closed"  # the input list is frozen
 
 
-Decision: TypeAlias = tuple[Outcome, tuple[Event, ...]]  # a request's outcome and the events that bring it about
+type Decision = tuple[Outcome, tuple[Event, ...]]  # a request's outcome and the events that bring it about
 NOTHING: Decision = (Outcome.DUPLICATE, ())
 
 
@@ -312,7 +312,7 @@ class Tick:
     """A notice that time has passed, which triggers any due events."""
 
 
-Request: TypeAlias = (
+type Request = (
     Join
     | Leave
     | Claim

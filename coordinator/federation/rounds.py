@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property
-from typing import Any, TypeAlias
+from typing import Any
 
 from raflora.common.changes.references import MAX_PATCHES, Patch
 from raflora.common.recipe.skipping import covered_examples
@@ -16,7 +16,7 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.claims import PrivacyClaim
 from raflora.coordinator.federation.schedule import Training
 
-Cohort: TypeAlias = tuple[tuple[str, int], ...]  # (client ID, rank), sorted by client ID
+type Cohort = tuple[tuple[str, int], ...]  # (client ID, rank), sorted by client ID
 
 EXCHANGE = 0  # the round number of every exchange of head statistics; training rounds count from 1
 # Rounds for a requested quantity number their attempts from here, so that none shares the name of a secure sum with an
@@ -151,7 +151,7 @@ class Assignment:
         """Whether the current step is neither done nor failed."""
         return not self.is_done and not self.is_failed
 
-    def asked_for(self, step: MaskedStep) -> "Assignment":
+    def asked_for(self, step: MaskedStep) -> Assignment:
         """Advance the assignment to `step`. If it did not complete the current step, fail it and drop that answer."""
         may_go_on = self.is_done or self.step is MaskedStep.CONFIRM  # the others' signatures suffice
         if may_go_on and not self.is_failed and (self.evaluation is None or self.keys):
@@ -159,7 +159,7 @@ class Assignment:
         answer: dict[str, Any] = {_ANSWERS[self.step]: ""} if self.step in _ANSWERS else {"update": None}
         return replace(self, step=step, lease_token=0, is_failed=True, **answer)
 
-    def with_answer(self, step: MaskedStep, digest: str) -> "Assignment":
+    def with_answer(self, step: MaskedStep, digest: str) -> Assignment:
         """Return a copy with the answer to a secure aggregation step."""
         if step is MaskedStep.MASK:  # of an evaluation
             return replace(self, update=Update(digest, 0, 0))
@@ -182,7 +182,7 @@ class Tally:
     outstanding: int  # neither done nor failed; includes lost clients, which may return before the deadline
 
     @classmethod
-    def of(cls, assignments: Iterable[Assignment]) -> "Tally":
+    def of(cls, assignments: Iterable[Assignment]) -> Tally:
         """Count the given assignments."""
         done = outstanding = 0
         for assignment in assignments:
@@ -190,10 +190,10 @@ class Tally:
             outstanding += assignment.is_outstanding
         return cls(done, outstanding)
 
-    def __add__(self, other: "Tally") -> "Tally":
+    def __add__(self, other: Tally) -> Tally:
         return Tally(self.done + other.done, self.outstanding + other.outstanding)
 
-    def __sub__(self, other: "Tally") -> "Tally":
+    def __sub__(self, other: Tally) -> Tally:
         return Tally(self.done - other.done, self.outstanding - other.outstanding)
 
 
@@ -218,7 +218,7 @@ class OpenRound:
         place = self._places.get(client_id)
         return None if place is None else self.assignments[place]
 
-    def with_assignment(self, assignment: Assignment) -> "OpenRound":
+    def with_assignment(self, assignment: Assignment) -> OpenRound:
         """Return a copy with one assignment replaced."""
         place = self._places[assignment.client_id]
         changed = replace(self, assignments=(*self.assignments[:place], assignment, *self.assignments[place + 1 :]))
@@ -247,12 +247,12 @@ class OpenRound:
         """Whether the secure sum has the consistency round, as in `Roster`."""
         return self.roster_size > 0 and all(assignment.confirms for assignment in self.assignments if assignment.keys)
 
-    def at(self, step: MaskedStep, deadline_at: float) -> "OpenRound":
+    def at(self, step: MaskedStep, deadline_at: float) -> OpenRound:
         """Return a copy that has advanced to `step`."""
         assignments = tuple(assignment.asked_for(step) for assignment in self.assignments)
         return replace(self, assignments=assignments, deadline_at=deadline_at, is_extended=False)
 
-    def without(self, client_id: str) -> "OpenRound":
+    def without(self, client_id: str) -> OpenRound:
         """Return a copy that neither expects nor accepts anything more from the client.
 
         Once other clients have masked their updates with its keys, the client stays in the list as a dropout.
@@ -272,7 +272,7 @@ class OpenRound:
         return {assignment.client_id: place for place, assignment in enumerate(self.assignments)}
 
     @cached_property
-    def contributions(self) -> "tuple[Contribution, ...]":
+    def contributions(self) -> tuple[Contribution, ...]:
         """The accepted updates, ordered by client id."""
         return tuple(Contribution(a.client_id, a.rank, a.update) for a in self.assignments if a.update is not None)
 
@@ -360,7 +360,7 @@ class ReplicaRecord:
         """The digests of the files that a site may download."""
         return frozenset({self.digest, *(patch.digest for patch in self.patches)})
 
-    def after(self, patch: Patch, digest: str, change_bounds: tuple[float, ...]) -> "ReplicaRecord":
+    def after(self, patch: Patch, digest: str, change_bounds: tuple[float, ...]) -> ReplicaRecord:
         """Return the record of the next round."""
         return ReplicaRecord(digest, (*self.patches, patch)[-MAX_PATCHES:], change_bounds)
 

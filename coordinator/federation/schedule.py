@@ -55,16 +55,16 @@ class Training:
         """Return the learning rate of a round."""
         return self.learning_rate * self.fraction(number, num_rounds)
 
-    def continued(self, first_round: int, *, like: int, num_rounds: int) -> "Training":
+    def continued(self, first_round: int, *, like: int, num_rounds: int) -> Training:
         """Return the schedule that starts in `first_round` at the rate of round `like` out of `num_rounds`."""
         return replace(self, first_round=first_round, start_fraction=self.fraction(like, num_rounds))
 
-    def in_longer_run(self, first_round: int, num_rounds: int) -> "Training":
+    def in_longer_run(self, first_round: int, num_rounds: int) -> Training:
         """Return the schedule that starts in `first_round` at the rate of a run that had always had so many rounds."""
         whole = replace(self, first_round=1, start_fraction=1.0)
         return whole.continued(first_round, like=first_round, num_rounds=num_rounds)
 
-    def until(self, first_round: int, *, before: int, num_rounds: int) -> "Training":
+    def until(self, first_round: int, *, before: int, num_rounds: int) -> Training:
         """Return the schedule from `first_round` on, for a run whose rounds change from `before` to `num_rounds`."""
         if self.decay == "cooldown" and num_rounds > before:
             # A finished run has had one cooldown. A second one of the usual length would leave it behind a longer run.

@@ -434,11 +434,11 @@ class State:
             required |= {a.confirmation for a in self.open.assignments}
         return frozenset(required - {""})
 
-    def with_client(self, client: Client) -> "State":
+    def with_client(self, client: Client) -> State:
         """Return a copy with this client added or replaced."""
         return replace(self, clients={**self.clients, client.client_id: client})
 
-    def with_assignment(self, assignment: Assignment) -> "State":
+    def with_assignment(self, assignment: Assignment) -> State:
         """Return a copy with one assignment of the open round replaced."""
         assert self.open is not None, "got an assignment, but no round is open"  # noqa: S101
         return replace(self, open=self.open.with_assignment(assignment))

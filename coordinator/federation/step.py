@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import reduce
 from math import inf
-from typing import Any, TypeAlias
+from typing import Any
 
 from raflora.common.errors import InvalidRequest, StaleRound, StaleSlice, UnknownTask, UpdateConflict
 from raflora.common.secure_aggregation.roster import MaskedStep
@@ -122,7 +122,7 @@ class SumReports(Aggregate):
     statistics_digest: str = ""  # as in Head
 
 
-Command: TypeAlias = Aggregate
+type Command = Aggregate
 
 
 @dataclass(frozen=True)

@@ -138,7 +138,7 @@ class Slices:
                 return True
         return False
 
-    async def _part(self, part: "_SliceKey") -> BlobReference:
+    async def _part(self, part: _SliceKey) -> BlobReference:
         if part not in self._made:
             self._made[part] = asyncio.create_task(self._build_with_limit(part))
         making = self._made[part]
@@ -186,7 +186,7 @@ class Slices:
             if part in self._made and (digest := _digest_in(self._made[part])):
                 await self._rebuild_if_corrupt(part, digest)
 
-    async def _rebuild_if_corrupt(self, part: "_SliceKey", digest: str) -> None:
+    async def _rebuild_if_corrupt(self, part: _SliceKey, digest: str) -> None:
         try:
             await asyncio.to_thread(self._blobs.verify, digest)
         except (CorruptStore, UnknownBlob) as error:
@@ -212,7 +212,7 @@ class Slices:
         """Return whether `digest` is a slice or remainder that may be served to a client."""
         return digest in self.digests()
 
-    def _evict_ungranted(self, wanted: "_SliceKey") -> None:
+    def _evict_ungranted(self, wanted: _SliceKey) -> None:
         if len(self._made) <= MAX_OBSERVER_SLICES:
             return  # fast path: every claim gets here, and collecting the granted ranks scans all clients
         granted = self._granted_ranks()
@@ -224,7 +224,7 @@ class Slices:
             if digest and not self.owns(digest):
                 self._on_dropped(digest)
 
-    async def _build_with_limit(self, part: "_SliceKey") -> BlobReference:
+    async def _build_with_limit(self, part: _SliceKey) -> BlobReference:
         async with self._global_adapter(part.adapter_digest) as reading, self._making:
             adapter = await asyncio.shield(reading.task)  # verified or produced by this process
             if part.is_remainder:
@@ -235,14 +235,14 @@ class Slices:
                 return BlobReference(part.adapter_digest, self._manifest.layout(part.rank).size_bytes)
             return await self._in_thread(self._make, adapter, part)
 
-    def _is_the_adapter_itself(self, part: "_SliceKey") -> bool:
+    def _is_the_adapter_itself(self, part: _SliceKey) -> bool:
         """Return whether the slice is byte-identical to the adapter."""
         wanted = self._manifest.adapter
         is_same = part.rank == wanted.global_rank and self._manifest.scaling(part.rank) == 1.0
         return is_same and wanted.wire_dtype is WireDtype.FLOAT32 and part.is_as_lora == wanted.core
 
     @asynccontextmanager
-    async def _global_adapter(self, digest: str) -> AsyncGenerator["_LoadedAdapter"]:
+    async def _global_adapter(self, digest: str) -> AsyncGenerator[_LoadedAdapter]:
         """Read and verify the adapter once for all slices that are requested together, as when a round opens."""
         if digest not in self._read:
             read = partial(read_global_adapter, self._blobs, self._manifest, digest)
@@ -259,7 +259,7 @@ class Slices:
         if not reading.users and self._read.get(digest) is reading:
             del self._read[digest]
 
-    def _make(self, adapter: Adapter, part: "_SliceKey") -> BlobReference:
+    def _make(self, adapter: Adapter, part: _SliceKey) -> BlobReference:
         manifest = self._manifest
         rank = part.rank
         if part.is_as_lora:
@@ -268,7 +268,7 @@ class Slices:
             sliced = manifest.slice_of(adapter, rank)
         return self._store(encoded_pieces(sliced, manifest.adapter.wire_dtype))
 
-    def _make_remainder(self, reading: "_LoadedAdapter", adapter: Adapter, part: "_SliceKey") -> BlobReference:
+    def _make_remainder(self, reading: _LoadedAdapter, adapter: Adapter, part: _SliceKey) -> BlobReference:
         return self._store(reading.quantized(adapter, part.precision).remainder(part.rank))
 
     def _store(self, pieces: Iterable[bytes | memoryview]) -> BlobReference:

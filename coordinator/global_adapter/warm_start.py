@@ -6,7 +6,6 @@ This module knows no file format. `raflora coordinator` reads the PEFT folder (c
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
-from typing import TypeAlias
 
 import numpy as np
 
@@ -48,7 +47,7 @@ class GivenAdapter:
         return WarmStart(self.digest, self.factors.rank, 0.0, False, (), template, is_reference)
 
 
-AdapterReader: TypeAlias = Callable[[Path], GivenAdapter]
+type AdapterReader = Callable[[Path], GivenAdapter]
 
 
 def check_given(given: GivenAdapter, config: CoordinatorConfig) -> None:

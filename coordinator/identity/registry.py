@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from raflora.common.auth.certificates import Certificate
 from raflora.common.auth.identity import Role, Subject, is_name
@@ -81,9 +81,6 @@ class Person:
     role: Role
     key_digest: str
     is_revoked: bool = False
-
-
-Entry = TypeVar("Entry", Organisation, Person)
 
 
 class Registry:
@@ -280,7 +277,7 @@ def _lock(descriptor: int) -> None:
             time.sleep(0.01)
 
 
-class _EntryFolder(Generic[Entry]):
+class _EntryFolder[Entry: (Organisation, Person)]:
     """A folder of JSON entries, each cached until its file changes."""
 
     def __init__(self, folder: Path, parse: Callable[[dict[str, Any]], Entry]) -> None:

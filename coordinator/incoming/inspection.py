@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, BinaryIO, TypeAlias
+from typing import Any, BinaryIO
 
 import numpy as np
 from numpy.typing import NDArray
@@ -50,9 +50,9 @@ class Inspection:
     is_change: bool = False  # the file is the compressed change of an update with this layout
 
 
-InspectFunction: TypeAlias = Callable[[Inspection], tuple[float, ...]]
-Matrix: TypeAlias = NDArray[np.float64]
-Partitions: TypeAlias = tuple[tuple[int, int], ...]  # ranges [low, high) of rank indices
+type InspectFunction = Callable[[Inspection], tuple[float, ...]]
+type Matrix = NDArray[np.float64]
+type Partitions = tuple[tuple[int, int], ...]  # ranges [low, high) of rank indices
 
 
 def inspect_file(inspection: Inspection) -> tuple[float, ...]:

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 import structlog
@@ -45,7 +45,6 @@ MAX_TRAINING_SECONDS = 1e9
 CHUNK_WAIT_SECONDS = 60.0  # a stream that is idle for longer is closed; the sender resumes at its offset
 STREAM_SECONDS = 600.0  # longest duration of a stream, so that a very slow sender cannot hold a slot indefinitely
 
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -324,7 +323,7 @@ class Intake:
         assert assignment is not None, "a lease holds without a task"  # noqa: S101
         return assignment
 
-    async def _run_shielded(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _run_shielded[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Await the work, shielding it so that it runs to completion even if the caller disconnects."""
         task = asyncio.create_task(work)
         self._unfinished.add(task)

@@ -6,7 +6,6 @@ coordinator's rejection or the worker's own reason is recorded.
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 import structlog
 
@@ -23,7 +22,6 @@ _MAX_WARNINGS = 3  # the most recent failures that get a warning
 _MAX_NAME_CHARS = 100
 _MAX_REASON_CHARS = 500
 
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -109,7 +107,7 @@ class PendingJoins:
         _remember(self._failed, name, (now, plain(f"{whose}{why}", _MAX_REASON_CHARS)))
 
 
-def _remember(known: dict[str, T], name: str, what: T) -> None:
+def _remember[T](known: dict[str, T], name: str, what: T) -> None:
     known.pop(name, None)
     known[name] = what
     while len(known) > MAX_LOADING:

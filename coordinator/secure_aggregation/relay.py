@@ -90,7 +90,7 @@ class MaskedRounds:
                     check_offer(self._context.known_manifest, opened, offer, f"client {part.client_id!r}")
         except ProtocolTooOld as error:
             await self._context.engine.submit(AbortRound(opened.number, str(error)))
-        except (UnknownBlob, CorruptStore):
+        except UnknownBlob, CorruptStore:
             pass  # the step that needs this offer reports it
 
     async def task(self, opened: OpenRound, client_id: str) -> MaskedTask | None:
@@ -217,7 +217,7 @@ class MaskedRounds:
         else:
             read_revealed_shares(content, roster, sharers_of(opened), arrived_of(opened), whose)
 
-    def _cache_for(self, opened: OpenRound) -> "_MessageCache":
+    def _cache_for(self, opened: OpenRound) -> _MessageCache:
         """Return the round's message cache, which is shared because all members ask at about the same time."""
         parts = tuple((opened.number, opened.attempt, part.client_id, part.keys) for part in opened.assignments)
         if self._cache is None or self._cache.of != parts:

@@ -11,7 +11,7 @@ import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 import grpc
 import grpc.aio
@@ -44,8 +44,8 @@ MAX_CALLS: Mapping[Role, int] = {
 }
 MAX_CALLS_WITHOUT_TLS = 10_000  # shared by all callers, since they cannot be identified without TLS
 _CHECK_SECONDS = 1.0  # interval between checks of the calls in progress
-Parse: TypeAlias = Callable[[bytes], Any]
-_Read: TypeAlias = Callable[[Context], Awaitable[Any]]  # reads the request that is passed to the method
+type Parse = Callable[[bytes], Any]
+type _Read = Callable[[Context], Awaitable[Any]]  # reads the request that is passed to the method
 
 
 class CallLimiter:
@@ -74,7 +74,7 @@ class _Call:
     """A call in progress."""
 
     certificate: Certificate
-    task: "asyncio.Task[Any]"
+    task: asyncio.Task[Any]
     refusal: RafloraError | None = None
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import structlog
 from google.protobuf.text_format import MessageToString
@@ -35,15 +35,14 @@ from raflora.coordinator.watching.warnings import change_warning
 from raflora.v1 import admin_pb2 as pb
 from raflora.v1 import admin_pb2_grpc, status_pb2
 
-_Method = TypeVar("_Method", bound=Callable[..., Awaitable[Any]])
 log = structlog.get_logger()
 
 
-def _recorded(method: _Method) -> _Method:
+def _recorded[Method: Callable[..., Awaitable[Any]]](method: Method) -> Method:
     """Record a call and its outcome in the action log, before it is answered."""
 
     @wraps(method)
-    async def recorded(self: "AdminServicer", request: Any, context: Context) -> Any:
+    async def recorded(self: AdminServicer, request: Any, context: Context) -> Any:
         outcome = "interrupted"
         try:
             response = await method(self, request, context)
@@ -57,7 +56,7 @@ def _recorded(method: _Method) -> _Method:
                 f"{method.__name__} {MessageToString(request, as_one_line=True)}".strip(), outcome
             )
 
-    return cast(_Method, recorded)
+    return cast(Method, recorded)
 
 
 class AdminServicer(admin_pb2_grpc.AdminServiceServicer):

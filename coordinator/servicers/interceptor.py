@@ -4,7 +4,7 @@ import inspect
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 import grpc
 import grpc.aio
@@ -36,9 +36,9 @@ _OF_SITES = "/raflora.v1.FederationService/"
 _STORE_UNAVAILABLE = (
     "the federation's object store is unavailable or full; nothing is lost, and the operator has the details"
 )
-Handler: TypeAlias = Any  # grpc.RpcMethodHandler, which cannot be subscripted at runtime
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
-_Refuse: TypeAlias = Callable[[Context, Exception | BaseExceptionGroup, str], Awaitable[None]]
+type Handler = Any  # grpc.RpcMethodHandler, which cannot be subscripted at runtime
+type Context = grpc.aio.ServicerContext[Any, Any]
+type _Refuse = Callable[[Context, Exception | BaseExceptionGroup, str], Awaitable[None]]
 
 
 _log_throttle = LogThrottle()

@@ -21,7 +21,7 @@ _STATES = ("waiting", "working", "late", "done", "failed")
 READ_SECONDS = 10.0  # Prometheus's default scrape timeout
 
 
-async def show_metrics(config: MetricsConfig, meter: "MetricsCollector") -> None:
+async def show_metrics(config: MetricsConfig, meter: MetricsCollector) -> None:
     """Serve the metrics until canceled. Raises ConfigError if the address cannot be bound."""
     loop = asyncio.get_running_loop()
 

@@ -44,7 +44,7 @@ def add_to_server(servicer: federation_pb2_grpc.FederationServiceServicer, serve
 
 async def data_of(
     chunks: AsyncIterator[Chunk], client_id: str, counters: Counters
-) -> AsyncGenerator[bytes | memoryview, None]:
+) -> AsyncGenerator[bytes | memoryview]:
     """Yield the decoded bytes of an upload's chunks and count their wire size. Raises InvalidRequest for a bad one."""
     # Release each chunk before waiting for the next, since a thousand senders may stall.
     async for chunk in chunks:

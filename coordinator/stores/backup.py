@@ -301,7 +301,7 @@ def _remove_all_but_blobs(destination: Path) -> None:
 def _size_of(blobs: FileBlobs, digest: str, required: list[str]) -> int:
     try:
         return blobs.open(digest).stat().st_size
-    except (UnknownBlob, FileNotFoundError):
+    except UnknownBlob, FileNotFoundError:
         if digest in required:
             raise _Swept from None
         return 0

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Protocol, TypeAlias
+from typing import Protocol
 from uuid import uuid4
 
 from raflora.common.errors import CorruptStore, UnknownBlob
@@ -27,7 +27,7 @@ from raflora.common.system.failpoints import reach
 from raflora.common.transport.transfer import WRITE_BACK_BYTES, check_digest
 from raflora.coordinator.stores.object_store.delivery import Delivery
 
-Fingerprint: TypeAlias = tuple[int, ...]  # see fingerprint_of
+type Fingerprint = tuple[int, ...]  # see fingerprint_of
 _SHARD_CHARS = 2  # leading characters of a digest that name its subfolder
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import sqlalchemy as sql
 from sqlalchemy.engine import URL, Connection, Engine, ExceptionContext, make_url
@@ -71,7 +71,6 @@ _PRAGMAS = (
     "PRAGMA wal_autocheckpoint = 0",
 )
 logging.getLogger("sqlalchemy.pool").setLevel(logging.CRITICAL)  # it logs lost connections, which we already report
-_Operational = TypeVar("_Operational", OperationalError, sqlite3.OperationalError)
 # SQLSTATE prefixes. Unreachable: connection error, operator intervention, idle transaction timeout. Full: resources.
 _UNREACHABLE = ("08", "57P", "25P03")
 _OUT_OF_RESOURCES = "53"
@@ -284,7 +283,9 @@ def _forbidden(address: URL, why: str) -> ConfigError:
     )
 
 
-def translate_sqlite_error(error: _Operational, address: URL, wait_seconds: float) -> RafloraError | _Operational:
+def translate_sqlite_error[Operational: (OperationalError, sqlite3.OperationalError)](
+    error: Operational, address: URL, wait_seconds: float
+) -> RafloraError | Operational:
     """Translate an SQLite error to a RafloraError. Errors of other databases are returned unchanged."""
     if address.get_backend_name() != "sqlite":
         return error

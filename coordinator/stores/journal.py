@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from urllib.parse import quote
 
 import sqlalchemy as sql
@@ -39,8 +39,6 @@ from raflora.coordinator.stores.database import (
 )
 from raflora.coordinator.stores.entry import Entry, digest_of_text, first_link, link_of
 from raflora.coordinator.stores.journal_head import Head, HeadFile
-
-_Connected = TypeVar("_Connected")
 
 log = structlog.get_logger()
 WAIT_SECONDS = 10.0  # how long to wait for the connection, or for another process that has locked the database
@@ -343,7 +341,7 @@ class SqlJournal:
                         raise NotLeader(f"lost the journal's server during a commit: {raised.orig}") from error
                 raise raised from error
 
-    def _connect(self, connect: Callable[[], _Connected]) -> _Connected:
+    def _connect[Connected](self, connect: Callable[[], Connected]) -> Connected:
         """Return a connection. Raises Unavailable if the database server is unreachable."""
         try:
             return connect()
@@ -384,5 +382,5 @@ def _check_continues(federation: str, last: int, entries: Sequence[Entry]) -> No
 def _link(before: str, entry: Entry) -> str:
     try:
         return link_of(before, entry)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ""  # a damaged row may hold anything in any column

@@ -64,7 +64,7 @@ def enter(
     for digest in _needed(state, keep_rounds):
         try:
             target.adopt(source.open(digest), digest)
-        except (UnknownBlob, FileNotFoundError):
+        except UnknownBlob, FileNotFoundError:
             continue  # an older adapter that was swept, or a slice that can be recomputed
         reach("room.linked")
     _link_uploads(before / "uploads", folder / "uploads")

@@ -10,6 +10,7 @@ from functools import lru_cache
 from raflora.common.modes import Protection
 from raflora.common.recipe.rules import has_local_pass
 from raflora.common.reports import leakage
+from raflora.common.reports.answer_scores import EXACT_MATCH
 from raflora.common.reports.protection import unit_in_words
 from raflora.common.reports.retention import GLOBAL_ADAPTER, Retention
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
@@ -25,7 +26,7 @@ from raflora.coordinator.manifest import Manifest, recipe_of
 from raflora.coordinator.watching.answer import Answer, capitalized
 from raflora.coordinator.watching.held_rank import held_rank, held_rank_sentence
 from raflora.coordinator.watching.lost_sites import lost_site_advice
-from raflora.coordinator.watching.main_score import MainScore, main_score
+from raflora.coordinator.watching.main_score import MainScore, answer_scores, main_score
 from raflora.coordinator.watching.participation import Pace, participation_in
 from raflora.coordinator.watching.participation_words import (
     absence_headline,
@@ -381,7 +382,8 @@ def _after_improvement(state: State, score: MainScore, verdict: Verdict, export:
         return Answer("Do not use this adapter yet", (*checks, *longer), "raflora data", True)
     if ended_too_early(state):
         return _train_longer(verdict, export)
-    if may_improve:
+    is_all_right = any(each.rules.metric == EXACT_MATCH and each.estimate.value >= 1 for each in answer_scores(state))
+    if may_improve and not is_all_right:
         details = (
             "The score was still improving. The sites must start their workers again.",
             f"Or keep it: `{export}`.",

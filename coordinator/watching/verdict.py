@@ -73,7 +73,7 @@ class _Point:
     sites: frozenset[str]  # that it was measured at
     is_central: bool
 
-    def compares_with(self, other: "_Point") -> bool:
+    def compares_with(self, other: _Point) -> bool:
         return are_comparable(self.record, other.record, is_central=self.is_central)
 
 

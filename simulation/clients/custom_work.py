@@ -9,7 +9,7 @@ import atexit
 import tempfile
 from collections.abc import Coroutine, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -33,8 +33,6 @@ from raflora.worker.trainer_protocol import Diverged, End, Evaluate, Load, Model
 
 _DTYPE = WireDtype.FLOAT32  # values reach the script and come back without rounding
 _TASK_SECONDS = 86_400.0
-
-Result = TypeVar("Result")
 
 
 class CustomScriptWork:
@@ -114,7 +112,7 @@ class CustomScriptWork:
         if change:
             raise ConfigError("model.script: this method changes the base model, which only the script can access")
 
-    def _run(self, work: Coroutine[Any, Any, Result]) -> Result:
+    def _run[Result](self, work: Coroutine[Any, Any, Result]) -> Result:
         try:
             return self._runner.run(work)
         except TaskFailed as error:

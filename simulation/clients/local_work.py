@@ -6,7 +6,7 @@ module does not import torch.
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, Protocol, TypeVar, runtime_checkable
+from typing import Any, Literal, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,8 +24,6 @@ from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.population import SimulatedClient
 from raflora.worker.trainer_protocol import Privacy
 
-Given = TypeVar("Given")
-Result = TypeVar("Result")
 BaseChange = Mapping[str, NDArray[np.float64]]  # by module: the delta added to the frozen weight, [out, in]
 
 
@@ -151,7 +149,7 @@ class StatisticsWork(LocalWork, Protocol):
 class ModelWork(LocalWork, Protocol):
     """A LocalWork with the built-in training, whose model other code can use."""
 
-    def apply(self, function: Callable[[Any], Result], /) -> Result:
+    def apply[Result](self, function: Callable[[Any], Result], /) -> Result:
         """Return `function(work)` of the TorchWork that holds the model, which may be in another process."""
 
 
@@ -170,5 +168,5 @@ class ParallelWork(LocalWork, Protocol):
     def expect(self, tasks: Sequence[LocalTask | SumTask]) -> None:
         """Announce the tasks that `train` or `clipped_sum` will get, in this order, unless the round is aborted."""
 
-    def run(self, function: Callable[[Given], Result], each: Sequence[Given], /) -> Iterable[Result]:
+    def run[Given, Result](self, function: Callable[[Given], Result], each: Sequence[Given], /) -> Iterable[Result]:
         """Map a function in parallel, using the trainers, which are idle while a round is aggregated."""

@@ -28,7 +28,6 @@ from raflora.simulation.clients.local_work import (
     LocalEvaluation,
     LocalTask,
     LocalUpdate,
-    Result,
     StatisticsTask,
     SumTask,
 )
@@ -154,7 +153,7 @@ class TorchWork:
             report=_ignore_progress,
         )
 
-    def apply(self, function: Callable[["TorchWork"], Result], /) -> Result:
+    def apply[Result](self, function: Callable[[TorchWork], Result], /) -> Result:
         """See ModelWork."""
         return function(self)
 

@@ -47,7 +47,7 @@ def claim_contents(file: Path, contents: InputDigests) -> None:
         return
     try:
         found = dict(json.loads(file.read_bytes()))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise ConfigError(f"{file}: not written by raflora; choose another results folder") from None
     for name, digest in wanted.items():
         if found.get(name) != digest:

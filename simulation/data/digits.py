@@ -30,7 +30,7 @@ class Digits:
     images: NDArray[np.uint8]  # [count, 8, 8]
     labels: NDArray[np.int64]  # [count]
 
-    def take(self, indices: NDArray[np.int64]) -> "Digits":
+    def take(self, indices: NDArray[np.int64]) -> Digits:
         """Return the digits at these indices."""
         return Digits(self.images[indices], self.labels[indices])
 

@@ -218,7 +218,7 @@ def _subsample(rows: Sequence[Row], most: int) -> tuple[Row, ...]:
     if not most or len(rows) <= most:
         return tuple(rows)
     chosen = np.random.Generator(np.random.PCG64(_PART_SEED)).permutation(len(rows))[:most]
-    return tuple(rows[number] for number in np.sort(chosen))
+    return tuple(rows[number] for number in np.sort(chosen).tolist())
 
 
 def _corpus(rows: tuple[Row, ...], names: tuple[str, ...], label_column: str) -> Corpus:

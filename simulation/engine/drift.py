@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping, Sequence
 from functools import cache
-from typing import TypeAlias
 
 import numpy as np
 from safetensors.numpy import load, save
@@ -14,8 +13,8 @@ from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.engine.transfers import RoundTransfers
 
-Drifts: TypeAlias = Mapping[str, Drift]  # by client id
-Momenta: TypeAlias = Mapping[str, bytes]  # by client id
+type Drifts = Mapping[str, Drift]  # by client id
+type Momenta = Mapping[str, bytes]  # by client id
 
 
 def next_drifts(

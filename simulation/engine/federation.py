@@ -380,7 +380,7 @@ class _RoundDriver(Driver):
         after = RoundTransfers(manifest, merged, replica, at.transfers) if self._transfers else merged
         return next_drifts(manifest, self._transfers or at.adapter, after, inputs)
 
-    def _simulation_record(self, newest_change_bytes: int) -> "SimulatedRecord":
+    def _simulation_record(self, newest_change_bytes: int) -> SimulatedRecord:
         return SimulatedRecord(
             download_bytes=self._download_bytes,
             upload_bytes=self._upload_bytes,

@@ -69,9 +69,7 @@ def _sketches(
         yield client, decode(content, layout, client.client_id)
 
 
-def _sketch_of(
-    manifest: Manifest, client: SimulatedClient, untrained: Adapter, rank: int, work: "TorchWork"
-) -> Adapter:
+def _sketch_of(manifest: Manifest, client: SimulatedClient, untrained: Adapter, rank: int, work: TorchWork) -> Adapter:
     """Compute a client's sketch, in the process that holds the model. Raises Diverged."""
     from raflora.worker.trainer.model.adapter import write_adapter  # noqa: PLC0415 - imports torch
     from raflora.worker.trainer.moments_and_sketches.basis_sketch import collect_sketch  # noqa: PLC0415

@@ -233,7 +233,7 @@ def _check(run: RunPlan) -> None:
         raise ConfigError("tuning is scored on the clients' validation splits: set data.validation above 0")
 
 
-def _federated_results(run: RunPlan, observer: "_RunObserver", store: RunStore, labels: Sequence[int]) -> Results:
+def _federated_results(run: RunPlan, observer: _RunObserver, store: RunStore, labels: Sequence[int]) -> Results:
     setup = observer.setup
     checkpoint = _run_rounds(observer, store)
     results = results_of(run, setup.manifest, setup.population, checkpoint.state)
@@ -243,7 +243,7 @@ def _federated_results(run: RunPlan, observer: "_RunObserver", store: RunStore, 
     return results
 
 
-def _run_rounds(observer: "_RunObserver", store: RunStore) -> Checkpoint:
+def _run_rounds(observer: _RunObserver, store: RunStore) -> Checkpoint:
     """Run the remaining rounds and return the last checkpoint. Each round is durable before the next one starts."""
     setup = observer.setup
     checkpoint = store.checkpoint(setup.manifest)
@@ -309,7 +309,7 @@ class _RunObserver:
                 got = handout.for_rank(rank)
                 evaluate = partial(work.evaluate, got.adapter, scaling=manifest.scaling(rank), remainder=got.remainder)
                 rows += evaluation_rows(evaluate, sets, number=number, rank=rank)
-            except (Diverged, NotFinite):
+            except Diverged, NotFinite:
                 diverged.append(rank)
         self._accuracy = math.nan if manifest.adapter.global_rank in diverged else rows[-1]["accuracy"]
         return Evaluations(tuple(rows), tuple(diverged))

@@ -145,7 +145,7 @@ def finished_results(folder: Path, settings: Mapping[str, Any]) -> Results | Non
     """
     try:
         finished = json.loads((folder / FINISHED_FILE).read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
     _claim(folder / SETTINGS_FILE, settings)
     if finished != _digests_of_rows(folder):

@@ -101,7 +101,7 @@ def sum_words(roster: Roster, kept: Mapping[str, KeptTraining], spec: AdapterSpe
             for segment, _, words in QuantizedUpdate(own, roster, client_id).pieces():
                 segments.setdefault(segment, []).append(words)
         for segment, pieces in segments.items():
-            sums[segment] = list(map(np.add, sums[segment], pieces)) if segment in sums else pieces
+            sums[segment] = list(map(np.add, sums[segment], pieces, strict=True)) if segment in sums else pieces
     totals = {segment: np.concatenate([words.view(np.uint16) for words in pieces]) for segment, pieces in sums.items()}
     return dequantized(roster, kept, lambda segment, *_: totals[segment], spec, global_rank)
 

@@ -48,7 +48,7 @@ class BaseDownloads:
         weights_bytes = sum(4 * change.size for change in base.values())  # in float32
         return min(sum(self.change_bytes[self.followed.get(client_id, 0) :]), weights_bytes)
 
-    def after(self, event: Event, published: int) -> "BaseDownloads":
+    def after(self, event: Event, published: int) -> BaseDownloads:
         """Return the state after an event that occurred when `published` rounds had been published."""
         match event:
             case TaskClaimed(client_id=client_id) if any(self.change_bytes):

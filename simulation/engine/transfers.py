@@ -40,7 +40,7 @@ class TransferFiles:
         return save({name: np.frombuffer(file, np.uint8) for name, file in files.items()})
 
     @classmethod
-    def from_content(cls, content: bytes) -> "TransferFiles":
+    def from_content(cls, content: bytes) -> TransferFiles:
         """Parse the output of `content`."""
         files = {name: array.tobytes() for name, array in load(content).items()}
         errors = {name.removeprefix("error/"): file for name, file in files.items() if name.startswith("error/")}

@@ -39,7 +39,7 @@ class ProcessBackend:
         """Return an empty string; this backend has no warnings."""
         return ""
 
-    def start(self, _: Device) -> "LocalTrainer":
+    def start(self, _: Device) -> LocalTrainer:
         """Start a trainer process."""
         self._started += 1
         return LocalTrainer(start_process(self._place, self._started - 1, _trainer_handler))
@@ -66,7 +66,7 @@ class LocalTrainer:
                     encoded(response.done, response.total)
                 elif not isinstance(response, Heartbeat):
                     return response
-        except (EOFError, OSError):
+        except EOFError, OSError:
             process.join(END_SECONDS)
             ended = describe_exit(process.exitcode or 0)
             raise TrainerLost(f"its process {ended}; see {self._member.log}") from None

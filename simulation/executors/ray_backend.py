@@ -63,7 +63,7 @@ class RayBackend:
             )
         return ""
 
-    def start(self, device: Device) -> "RayTrainer":
+    def start(self, device: Device) -> RayTrainer:
         """Start a trainer actor on the device's node."""
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  # noqa: PLC0415
 

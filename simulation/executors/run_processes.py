@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import arrow_without_threads
@@ -52,7 +52,7 @@ class Prepare:
     experiment: ExperimentConfig
 
 
-Request: TypeAlias = Prepare | RunPlan
+type Request = Prepare | RunPlan
 
 
 @dataclass(frozen=True)
@@ -80,9 +80,9 @@ class RequestFailed:
     sentence: str
 
 
-Event: TypeAlias = EncodingProgress | RunProgress | Ready | RunRow | RequestFailed
+type Event = EncodingProgress | RunProgress | Ready | RunRow | RequestFailed
 # Builds, in a child process, the function that executes a request and returns the response, which may be an error.
-NewHandler: TypeAlias = Callable[[Connection, ExperimentPaths], Callable[[Any], Any]]
+type NewHandler = Callable[[Connection, ExperimentPaths], Callable[[Any], Any]]
 
 
 @dataclass(eq=False)
@@ -148,7 +148,7 @@ class ProcessExecutor:
             member.heard = time.monotonic()
             try:
                 event: Event | Heartbeat = member.connection.recv()
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 self._remove(member)
                 event = RequestFailed(f"its process {describe_exit(member.process.exitcode or 0)}; see {member.log}")
             if isinstance(event, Heartbeat):
@@ -228,7 +228,7 @@ def _serve_requests(connection: Connection, place: ExperimentPaths, log: Path, n
     try:
         while True:
             connection.send(carry_out(connection.recv()))
-    except (EOFError, OSError):
+    except EOFError, OSError:
         return  # the parent has exited; the next call resumes from what the run has written
 
 

@@ -17,7 +17,7 @@ import threadpoolctl
 
 from raflora.common.errors import RafloraError
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
-from raflora.simulation.clients.local_work import BaseChange, Given, LocalTask, Result, StatisticsTask, SumTask
+from raflora.simulation.clients.local_work import BaseChange, LocalTask, StatisticsTask, SumTask
 from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.engine.run import RunResources, execute_run
 from raflora.simulation.executors.inputs import Input, inputs_of
@@ -166,7 +166,7 @@ class PooledWork:
         """See ModelWork."""
         return self._submit(CallWork(function)).result()
 
-    def run(self, function: Callable[[Given], Result], each: Sequence[Given], /) -> Iterable[Result]:
+    def run[Given, Result](self, function: Callable[[Given], Result], each: Sequence[Given], /) -> Iterable[Result]:
         """Map a function over the trainers, or locally if any may be remote: sending all updates would be slower."""
         size = min(self._pool.size, len(each))
         if self._pool.is_far or size < 2:  # computing locally is at least as fast

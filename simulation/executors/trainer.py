@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import AdapterSpec
@@ -91,9 +91,7 @@ class MapFunction:
 
 
 # The response to a LocalTask is a LocalUpdate, and to a SumTask its values.
-TrainerRequest: TypeAlias = (
-    Hello | WhichDevice | Load | StoreFiles | PutBase | LocalTask | SumTask | CallWork | MapFunction
-)
+type TrainerRequest = Hello | WhichDevice | Load | StoreFiles | PutBase | LocalTask | SumTask | CallWork | MapFunction
 
 
 @dataclass(frozen=True)

@@ -74,7 +74,7 @@ class Tally:
     breaches: list[str] = field(default_factory=list)
     resident: list[tuple[int, int]] = field(default_factory=list)  # mutants seen by the process, its bytes
 
-    def add(self, other: "Tally") -> None:
+    def add(self, other: Tally) -> None:
         """Add another tally to this one."""
         self.mutants += other.mutants
         self.accepted += other.accepted
@@ -155,7 +155,7 @@ def is_canonical(content: bytes, layout: Layout) -> bool:
         (length,) = struct.unpack_from("<Q", content)
         said = json.loads(content[8 : 8 + length])
         payload = content[8 + length :]
-    except (struct.error, ValueError, RecursionError, OverflowError):
+    except struct.error, ValueError, RecursionError, OverflowError:
         return False
     if not isinstance(said, dict) or said.keys() != shapes.keys():
         return False

@@ -34,7 +34,7 @@ class Parts:
 
     entries: list[tuple[Any, Any]]  # the header's entries in order; a name may appear twice
     payload: bytes
-    dtype: "np.dtype[Any]"
+    dtype: np.dtype[Any]
     padding: bytes = b""
     is_padded: bool = True  # to a multiple of eight, after `padding`
     separators: tuple[str, str] = (",", ":")
@@ -71,7 +71,7 @@ class Parts:
 Mutation = Callable[[Random, Parts], None]
 
 
-def parts_of(content: bytes, dtype: "np.dtype[Any]") -> Parts:
+def parts_of(content: bytes, dtype: np.dtype[Any]) -> Parts:
     """Parse a valid file."""
     (length,) = struct.unpack_from("<Q", content)
     entries = json.loads(content[8 : 8 + length], object_pairs_hook=list)
@@ -237,7 +237,7 @@ def _prefix(random: Random, parts: Parts) -> None:
     parts.prefix = struct.pack(f"{order}Q", max(0, min(value, 2**64 - 1)))[: random.choice((8, 8, 8, 8, 4, 0))]
 
 
-def _values(random: Random, parts: Parts, values: "list[Any]") -> None:
+def _values(random: Random, parts: Parts, values: list[Any]) -> None:
     numbers = np.frombuffer(
         parts.payload[: len(parts.payload) // parts.dtype.itemsize * parts.dtype.itemsize], parts.dtype
     )

@@ -76,7 +76,7 @@ class Journaled:
         frozen = _frozen_inputs(self.events)
         if rules is not None and rules.masks_updates:  # masked updates have different bytes in every run
             frozen = (tuple(replace(c, update=replace(c.update, digest="")) for c in inputs) for inputs in frozen)
-        rounds = map(_round, self.state.history, frozen)
+        rounds = map(_round, self.state.history, frozen, strict=False)
         return History(self.state.manifest_digest, tuple(rounds))
 
 

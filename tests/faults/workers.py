@@ -58,7 +58,7 @@ async def working(address: str, folder: Path, name: str, clock: Clock = Clock())
 
 
 @contextmanager
-def worker_process(address: str, folder: Path, name: str) -> "Iterator[subprocess.Popen[str]]":
+def worker_process(address: str, folder: Path, name: str) -> Iterator[subprocess.Popen[str]]:
     """Run an agent as a subprocess that logs to stdout. It is killed on exit if it is still running."""
     command = [sys.executable, "-m", "faults.workers", address, str(folder), name]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=TESTS) as process:

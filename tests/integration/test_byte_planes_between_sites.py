@@ -40,7 +40,7 @@ async def with_planes(client: NumpyClient, address: str) -> None:
     await client.join()
 
 
-async def downloaded(stub: Any, task: Task, offset: int, *encodings: "pb.ContentEncoding") -> list[Any]:
+async def downloaded(stub: Any, task: Task, offset: int, *encodings: pb.ContentEncoding) -> list[Any]:
     """The responses as any gRPC client sees them."""
     who = {"client_id": "ada", "enrol_key": "key-of-ada"}
     request = pb.DownloadAdapterRequest(**who, digest=task.adapter.digest, offset=offset, encodings=encodings)

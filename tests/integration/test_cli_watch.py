@@ -22,7 +22,7 @@ SECONDS = 60
 
 
 @contextmanager
-def watching(address: str) -> Iterator["subprocess.Popen[str]"]:
+def watching(address: str) -> Iterator[subprocess.Popen[str]]:
     """Run the command in a subprocess, with its standard output piped."""
     process = subprocess.Popen(
         [sys.executable, "-m", "raflora.cli.main", "status", "--watch", "--coordinator", address],

@@ -4,7 +4,6 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
-from typing import TypeAlias
 
 import pytest
 from botocore.session import Session
@@ -33,7 +32,7 @@ pytestmark = pytest.mark.search
 FELL_BACK = "adapters and updates go through the coordinator, not through its object store"
 PAST = "adapters and updates go through the object store"
 PIECE = 300
-Fault: TypeAlias = Callable[[str, str], str]
+type Fault = Callable[[str, str], str]
 
 
 @pytest.fixture

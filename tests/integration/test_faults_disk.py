@@ -13,7 +13,7 @@ from errno import EIO, ENOSPC
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from coordinators import (
@@ -49,7 +49,6 @@ WRITES = frozenset(
     | {"upload.announcing", "journal.committing", "journal.checkpointing", "head.writing"}
 )
 WATCHERS = 2  # every health watcher must be notified
-T = TypeVar("T")
 
 
 @pytest.fixture(autouse=True)
@@ -64,12 +63,12 @@ def config_for(folder: Path, **changes: object) -> CoordinatorConfig:
     return config_of(folder, rounds__num_rounds=1, rounds__min_clients=2, **changes)
 
 
-async def run(call: Callable[[], Awaitable[T]]) -> T:
+async def run[T](call: Callable[[], Awaitable[T]]) -> T:
     """Retry on TooBusy and Unavailable, as a worker does."""
     while True:
         try:
             return await call()
-        except (TooBusy, Unavailable):
+        except TooBusy, Unavailable:
             await asyncio.sleep(0.02)
 
 

@@ -53,7 +53,7 @@ class Caller:
         self.writer = writer
 
     @classmethod
-    async def to(cls, line: FaultProxy) -> "Caller":
+    async def to(cls, line: FaultProxy) -> Caller:
         host, port = line.address.split(":")
         return cls(*await asyncio.open_connection(host, int(port)))
 

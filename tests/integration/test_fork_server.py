@@ -52,7 +52,7 @@ class ForkServer:
                 command, stdin=subprocess.PIPE, pass_fds=(listener.fileno(),), cwd=ROOT, start_new_session=True
             )
 
-    def start(self, **options: object) -> "subprocess.Popen[str]":
+    def start(self, **options: object) -> subprocess.Popen[str]:
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
         command = via_fork_server(self.path, COMMAND)
         return subprocess.Popen(command, text=True, start_new_session=True, **pipes, **options)  # type: ignore[call-overload,no-any-return]

@@ -7,7 +7,6 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from itertools import cycle
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from coordinators import (
@@ -43,7 +42,6 @@ pytestmark = pytest.mark.search
 
 RANKS = {"ada": 2, "bob": 4}
 URL = f"s3://{BUCKET}/digits"
-T = TypeVar("T")
 
 
 @pytest.fixture
@@ -61,12 +59,12 @@ def config_for(folder: Path, **changes: object) -> CoordinatorConfig:
     return config_of(folder, **{"rounds__num_rounds": 2, "rounds__min_clients": 2, **changes})
 
 
-async def run(call: Callable[[], Awaitable[T]]) -> T:
+async def run[T](call: Callable[[], Awaitable[T]]) -> T:
     """Retry on TooBusy and Unavailable, as a worker does."""
     while True:
         try:
             return await call()
-        except (TooBusy, Unavailable):
+        except TooBusy, Unavailable:
             await asyncio.sleep(0.02)
 
 

@@ -155,7 +155,9 @@ async def test_an_update_is_named_like_those_in_a_site_s_earlier_sums(tmp_path, 
     assert sum("trained already" in line["event"] for line in logs) == len(RANKS) - keeps_digests
     identify = digest_of_file if keeps_digests else checksum_of_file
     assert record.read(site).present.update == identify(site / "update.safetensors")
-    assert json.loads((site / record.FILE).read_text())["format"] == 2, "a record of format 1 is written back as format 2"
+    assert json.loads((site / record.FILE).read_text())["format"] == 2, (
+        "a record of format 1 is written back as format 2"
+    )
 
 
 async def finished(config: CoordinatorConfig, folder: Path) -> State:

@@ -58,7 +58,7 @@ def worker_settings(folder: Path, name: str, address: str = "127.0.0.1:1", **mor
 
 
 @contextmanager
-def service(*arguments: str) -> Iterator["subprocess.Popen[str]"]:
+def service(*arguments: str) -> Iterator[subprocess.Popen[str]]:
     command = (sys.executable, "-P", "-m", "raflora.cli.main", "worker", *arguments)
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         try:
@@ -67,7 +67,7 @@ def service(*arguments: str) -> Iterator["subprocess.Popen[str]"]:
             process.kill()
 
 
-def ended(process: "subprocess.Popen[str]") -> list[dict[str, Any]]:
+def ended(process: subprocess.Popen[str]) -> list[dict[str, Any]]:
     """Wait for the process to exit and return its JSON log lines."""
     _, said = process.communicate(timeout=START_SECONDS)
     return [json.loads(line) for line in said.splitlines() if line.startswith("{")]

@@ -94,7 +94,7 @@ class TrainerProcess:
         self.process.stdin.close()
         return self.process.wait(timeout=60)
 
-    def __enter__(self) -> "TrainerProcess":
+    def __enter__(self) -> TrainerProcess:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -11,7 +11,7 @@ from raflora.cli.web.follower import CoordinatorEndpoint, DashboardState, Follow
 class EndedWhileItHears(DashboardState):
     """A dashboard state that cancels the follower and raises a connection error at the same time."""
 
-    ending: "asyncio.Task[None]"
+    ending: asyncio.Task[None]
 
     def hear(self, status):  # noqa: ARG002 - the signature of the base class
         self.ending.cancel()

@@ -85,7 +85,7 @@ def no_metadata(content: bytes) -> bytes:
         (length,) = struct.unpack_from("<Q", content)
         said = json.loads(content[8 : 8 + length])
         del said["__metadata__"]
-    except (struct.error, ValueError, KeyError, TypeError, RecursionError):
+    except struct.error, ValueError, KeyError, TypeError, RecursionError:
         return content
     return rewritten(said, content[8 + length :])
 
@@ -102,7 +102,7 @@ def reads_json_as_it_comes(content: bytes) -> bytes:
         (length,) = struct.unpack_from("<Q", content)
         said = json.loads(content[8 : 8 + length])
         said = {name: {key: said[name][key] for key in ("dtype", "shape", "data_offsets")} for name in sorted(said)}
-    except (struct.error, ValueError, KeyError, TypeError, RecursionError):
+    except struct.error, ValueError, KeyError, TypeError, RecursionError:
         return content
     return rewritten(said, content[8 + length :])
 

@@ -180,7 +180,7 @@ def test_without_a_model_an_example_is_written() -> None:
     assert tomllib.loads(model_sections(ModelOptions()).text)["adapter"]["target_modules"] == ["q_lin", "v_lin"]
 
 
-def init_at_a_terminal(folder: Path, *flags: str) -> "subprocess.CompletedProcess[bytes]":
+def init_at_a_terminal(folder: Path, *flags: str) -> subprocess.CompletedProcess[bytes]:
     """Run `raflora init` on a terminal whose input ends at the first prompt."""
     master, terminal = pty.openpty()
     os.write(master, b"\x04")  # Ctrl-D

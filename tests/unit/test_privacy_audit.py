@@ -66,7 +66,7 @@ def audited_epsilon(without, with_canary, variances):
     for world, values in enumerate((without, with_canary)):
         seeds = [[f"{world}/{trial}/{n}".encode() for n in range(len(variances))] for trial in range(TRIALS)]
         zeros = [np.zeros_like(values)] * (len(variances) - 1)
-        seen = np.array([sum(map(noise.with_noise, [values, *zeros], variances, each)) for each in seeds])
+        seen = np.array([sum(map(noise.with_noise, [values, *zeros], variances, each, strict=True)) for each in seeds])
         guesses = (seen - without) @ shift > shift @ shift / 2
         wrong = int(np.sum(guesses != world))
         errors.append(beta.ppf(0.975, wrong + 1, TRIALS - wrong))

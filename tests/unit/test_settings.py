@@ -162,7 +162,7 @@ class _Pair(Section):
     most: int = 2
 
     @model_validator(mode="after")
-    def _in_order(self) -> "_Pair":
+    def _in_order(self) -> _Pair:
         if self.least > self.most:
             raise ValueError(f"least {self.least} is above most {self.most}")
         return self

@@ -35,7 +35,7 @@ class Elsewhere:
     def trouble(self) -> str:
         return ""
 
-    def start(self, _: Device) -> "Elsewhere":
+    def start(self, _: Device) -> Elsewhere:
         return self
 
     def ask(self, order: TrainerRequest, _: EncodingCallback = lambda *_: None) -> Any:

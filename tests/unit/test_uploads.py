@@ -253,7 +253,7 @@ def test_streams_that_fight_over_one_upload_never_corrupt_it(spool: UploadSpool)
             try:
                 if send(spool) == SIZE:
                     return SIZE
-            except (UploadTakenOver, WrongOffset, UnknownBlob):
+            except UploadTakenOver, WrongOffset, UnknownBlob:
                 continue
         return 0
 

@@ -65,5 +65,5 @@ def record_in(folder: Path) -> ModelRecord | None:
     """Return a folder's record, or None if it is missing or damaged."""
     try:
         return TypeAdapter(ModelRecord).validate_json((folder / RECORD_FILE).read_bytes())
-    except (OSError, InvalidRequest, ValidationError):
+    except OSError, InvalidRequest, ValidationError:
         return None

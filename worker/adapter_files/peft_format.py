@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from math import inf, nextafter, sqrt
 from pathlib import Path, PurePath
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from safetensors import SafetensorError, safe_open
@@ -25,7 +25,7 @@ from raflora.common.system.durable import durable_file, write_durably
 from raflora.common.system.threads import in_threads
 from raflora.common.tasks import task_spec
 
-Conversion: TypeAlias = Callable[[Array, Role], Array]  # of each factor as it is written, so that no copy is kept
+type Conversion = Callable[[Array, Role], Array]  # of each factor as it is written, so that no copy is kept
 
 CONFIG_FILE = "adapter_config.json"
 WEIGHTS_FILE = "adapter_model.safetensors"

@@ -123,7 +123,7 @@ def _results_in(path: Path) -> list[_Result] | None:
         return _RESULTS.validate_json(path.read_bytes()) or None
     except FileNotFoundError:
         return []
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from math import inf
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from raflora.common.errors import RafloraError, UnknownTask
 from raflora.common.system.background import first_to_end, in_background
@@ -16,8 +16,6 @@ from raflora.worker.agent.transport.retry import Clock, Retrier, is_transient
 HEARTBEAT_JITTER = 0.2
 _SHORTEST_HEARTBEAT_SECONDS = 0.1
 _LONGEST_HEARTBEAT_SECONDS = 3600.0
-
-Result = TypeVar("Result")
 
 
 class LeaseLost(RafloraError):
@@ -66,7 +64,7 @@ class Lease:
         else:
             self.set_activity(progress)
 
-    async def hold(self, work: Coroutine[Any, Any, Result]) -> Result:
+    async def hold[Result](self, work: Coroutine[Any, Any, Result]) -> Result:
         """Run `work` while renewing the lease. Cancels the work and raises LeaseLost if the task is revoked."""
         return await first_to_end(work, self._send_heartbeats())
 

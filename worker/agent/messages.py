@@ -104,7 +104,7 @@ class HandshakeResult:
         object.__setattr__(self, "software_version", printable(self.software_version))
 
     @classmethod
-    def by_default(cls, model: ModelRequest) -> "HandshakeResult":
+    def by_default(cls, model: ModelRequest) -> HandshakeResult:
         """Return what a check of the data assumes without a coordinator: the defaults of `raflora init`."""
         usual = new_defaults(model.task)
         return cls(0, "", model, usual.batch_size, uses_adapter_muon=usual.optimizer == "muon")

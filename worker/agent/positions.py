@@ -47,6 +47,6 @@ def read_positions(state_dir: Path, manifest_digest: str) -> Mapping[int, float]
     """Return the passes that the site had made after each of its rounds in this federation."""
     try:
         stored = _FORMAT.validate_json((state_dir / _FILE).read_bytes())
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         return {}
     return stored.after_round if stored.manifest_digest == manifest_digest else {}

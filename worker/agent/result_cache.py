@@ -101,7 +101,7 @@ def load_result(state_dir: Path, work: str | None, update_path: Path) -> Trainin
         finished = TrainingResult(Trained(**stored["trained"]), Blob(**stored["update"]), *newer)
         identify = local_blob_of if is_checksum(finished.update.digest) else blob_of
         return finished if identify(update_path) == finished.update else None
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return None  # the caller trains again
 
 

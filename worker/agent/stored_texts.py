@@ -105,7 +105,7 @@ def _private_folders(state_dir: Path, data: DataConfig | None) -> list[Path]:
     with suppress(FileNotFoundError):
         try:
             noted = set(map(Path, json.loads(path.read_bytes())))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise ConfigError(f"{path} is damaged; delete it, and the .private folders of earlier data") from None
     sources = filter(None, (data.train, data.test)) if data else ()
     folders = noted.union(*map(private_folders_in, sources))

@@ -3,17 +3,16 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 import pyarrow
 
 from raflora.common.system.durable import durable_file
 
-Item = TypeVar("Item")
 _BATCH_ROWS = 256
 
 
-class ArrowSequence(Sequence[Item]):
+class ArrowSequence[Item](Sequence[Item]):
     """The rows of a file from `write_arrow`, each converted on access. It outlives the file's deletion."""
 
     def __init__(self, path: Path, convert: Callable[[dict[str, Any]], Item]) -> None:
@@ -57,7 +56,7 @@ def write_arrow(path: Path, rows: Iterable[Mapping[str, Any]]) -> None:
             writer.write_batch(pyarrow.RecordBatch.from_pylist(batch, schema))
 
 
-def batched(items: Iterable[Item], size: int) -> Iterator[list[Item]]:
+def batched[Item](items: Iterable[Item], size: int) -> Iterator[list[Item]]:
     """Yield lists of `size` items, and then the rest."""
     remaining = iter(items)
     while batch := list(islice(remaining, size)):

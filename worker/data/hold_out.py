@@ -7,7 +7,6 @@ sites use `stable_split.py`.
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from hashlib import blake2b
-from typing import TypeAlias, TypeVar
 from unicodedata import normalize
 
 import numpy as np
@@ -19,11 +18,10 @@ from raflora.worker.data.groups import likely_grouping, persons_of, written_grou
 from raflora.worker.readers.rows import DataError, Row
 
 # A key that two records share if one leaks information about the other; None if unknown.
-Fingerprint: TypeAlias = Hashable | None
-SplitMask: TypeAlias = NDArray[np.bool_]  # [rows], whether a record is in the test split
-FingerprintT = TypeVar("FingerprintT", bound=Hashable)
+type Fingerprint = Hashable | None
+type SplitMask = NDArray[np.bool_]  # [rows], whether a record is in the test split
 # Fingerprints the model input of each record.
-Fingerprinter: TypeAlias = Callable[[Sequence[Row]], Sequence[Fingerprint]]
+type Fingerprinter = Callable[[Sequence[Row]], Sequence[Fingerprint]]
 
 _INVISIBLE = dict.fromkeys(map(ord, "\u00ad\u200b\u200c\u200d\u200e\u200f\u2060\ufeff"))
 _MOST_ANSWERS = 16  # per question; a prompt with more answers is treated as a shared instruction
@@ -40,7 +38,9 @@ def text_fingerprint(*texts: str) -> bytes:
     return found.digest()
 
 
-def row_fingerprints(rows: Sequence[Row], mark: Callable[[Row], FingerprintT]) -> list[FingerprintT | None]:
+def row_fingerprints[FingerprintT: Hashable](
+    rows: Sequence[Row], mark: Callable[[Row], FingerprintT]
+) -> list[FingerprintT | None]:
     """Return the fingerprint of each record, or None for an unusable one. Its error is reported during preparation."""
     found = list[FingerprintT | None]()
     for row in rows:

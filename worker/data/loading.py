@@ -11,7 +11,7 @@ from functools import cached_property, partial
 from itertools import chain, islice
 from math import ceil, lcm
 from pathlib import Path
-from typing import Any, Protocol, TypeAlias, overload, runtime_checkable
+from typing import Any, Protocol, overload, runtime_checkable
 
 import numpy as np
 import structlog
@@ -55,9 +55,9 @@ from raflora.worker.readers.spool import spooled
 from raflora.worker.site_state.egress import has_sent_results
 from raflora.worker.site_state.split_rule import SplitRule, Use
 
-Example: TypeAlias = Mapping[str, Any]  # the input of the task's collator
+type Example = Mapping[str, Any]  # the input of the task's collator
 # Returns other cells for the records, which may wait in this folder, and the lines that tell the site what it did.
-Rewrite: TypeAlias = Callable[[SiteSplit, Path | None], tuple[SiteSplit, tuple[str, ...]]]
+type Rewrite = Callable[[SiteSplit, Path | None], tuple[SiteSplit, tuple[str, ...]]]
 KEEP_BYTES = 1 << 30  # cache size for lazily prepared examples
 MAX_PREFETCHED = 64  # examples that are prepared ahead of their use
 _PREFETCH_THREADS = 4

@@ -3,18 +3,16 @@
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Sized
-from typing import TypeVar
 
 from raflora.common.text.durations import approximate_duration
 
-Item = TypeVar("Item")
 _FIRST_SECONDS = 3.0
 _LONGEST_SECONDS = 30.0
 
 progress_log = logging.getLogger(__name__)  # it has its own level, because joining shows no other log lines
 
 
-def with_progress(
+def with_progress[Item](
     records: Iterable[Item], doing: str, now: Callable[[], float] = time.monotonic, *, total: int | None = None
 ) -> Iterator[Item]:
     """Yield the records, and log at growing intervals how many are done."""

@@ -7,7 +7,6 @@ share an ID, a surname or a number are one person's, however many they are.
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from raflora.worker.deidentification.evidence import Mention, Subject
 from raflora.worker.deidentification.findings import Kind
@@ -18,7 +17,7 @@ _LARGE_FILE = 20  # records; in a smaller file, most records may be about one pe
 _SHORT = 5  # characters of a number that different persons have by chance
 _PRODUCT_WORDS = frozenset({"plus", "premium", "pro", "basic", "deluxe"})
 
-Sighting: TypeAlias = tuple[Mention, Subject]
+type Sighting = tuple[Mention, Subject]
 
 
 @dataclass

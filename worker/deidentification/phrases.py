@@ -4,12 +4,10 @@ import re
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import Generic, TypeVar
 
 from raflora.worker.deidentification.findings import WORD, folded
 from raflora.worker.deidentification.spellings import Spellings
 
-Meaning = TypeVar("Meaning")
 _WIDEST_GAP = 3  # characters between two words of a value
 
 
@@ -30,7 +28,7 @@ def key_of(value: str) -> str:
     return key
 
 
-class Phrases(Generic[Meaning]):
+class Phrases[Meaning]:
     """Values by their `key_of`, each with a meaning. A search takes the same time for few values as for many."""
 
     def __init__(self, meanings: Mapping[str, Meaning]) -> None:

@@ -100,7 +100,7 @@ def read_originals(folder: Path) -> Iterator[RecordOriginals]:
             if json.loads(file.readline())["format"] != _FORMAT:
                 raise DataError(f"{path}: was written by a later release; upgrade raFLoRA")
             yield from (_RECORD.validate_python(json.loads(line)) for line in file)
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         raise DataError(f"{path}: is missing or damaged; run `raflora deidentify` again") from None
 
 

@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 from itertools import product
-from typing import Any, TypeAlias
+from typing import Any
 
 from raflora.worker.data.columns.contents import is_media
 from raflora.worker.readers.decoding import decoded
 
-Place: TypeAlias = tuple[str | int, ...]  # a column, and then keys and indices
+type Place = tuple[str | int, ...]  # a column, and then keys and indices
 KEY = "<key>"  # ends the place of a text that is itself a key
 
 _SYMBOL = re.compile(r"[A-Za-z_]+")

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from raflora.worker.deidentification.columns import Columns
 from raflora.worker.deidentification.comparison import Comparison
@@ -13,8 +12,8 @@ from raflora.worker.deidentification.records import OpenedRecord, ReplacedRecord
 from raflora.worker.deidentification.tally import Tally
 from raflora.worker.readers.rows import Row
 
-Pass: TypeAlias = Callable[[str], Iterable[Row]]  # yields all records again, and shows this name with its progress
-Predict: TypeAlias = Callable[[Sequence[OpenedRecord]], Sequence[Sequence[Prediction]]]
+type Pass = Callable[[str], Iterable[Row]]  # yields all records again, and shows this name with its progress
+type Predict = Callable[[Sequence[OpenedRecord]], Sequence[Sequence[Prediction]]]
 _BATCH_CHARACTERS = 50_000  # which are classified and stored together; an interruption loses at most these
 _BATCH_RECORDS = 256  # since a record with little text can hold an embedded image
 

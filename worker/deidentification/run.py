@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import BinaryIO, TypeAlias
+from typing import BinaryIO
 
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import durable_file, sweep_parts, write_durably
@@ -39,7 +39,7 @@ from raflora.worker.readers.folders import root_of
 from raflora.worker.readers.rows import Row
 from raflora.worker.readers.seal import is_sealed, seal_of
 
-Track: TypeAlias = Callable[[Iterable[Row], str, int | None], Iterable[Row]]  # shows a pass, by its name and length
+type Track = Callable[[Iterable[Row], str, int | None], Iterable[Row]]  # shows a pass, by its name and length
 
 
 @dataclass(frozen=True)

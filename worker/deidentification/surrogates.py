@@ -9,7 +9,6 @@ import string
 import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
-from typing import TypeVar
 
 from raflora.worker.deidentification.dates import MONTHS, Shift, dates_in, day_first_in, written_dates
 from raflora.worker.deidentification.findings import UNSPACED, WORD, Edit, Finding, Kind, folded
@@ -20,7 +19,6 @@ from raflora.worker.deidentification.phrases import key_of
 from raflora.worker.deidentification.spellings import Spellings
 from raflora.worker.deidentification.word_lists import FUNCTION_WORDS, word_set
 
-Item = TypeVar("Item")
 _SCRIPTS = {"CYRILLIC": "ru_RU", "GREEK": "el_GR", "ARABIC": "ar_AA", "HEBREW": "he_IL", "DEVANAGARI": "hi_IN"}
 _SCRIPTS |= {"THAI": "th_TH", "HANGUL": "ko_KR", "CJK": "zh_CN", "HIRAGANA": "ja_JP", "KATAKANA": "ja_JP"}
 _IN_ADDRESSES = frozenset(map(folded, (*STREETS, *STREET_ENDINGS, *STREET_BEGINNINGS))).union(
@@ -213,7 +211,7 @@ class Surrogates:
             elif len(old) > 2 and not UNSPACED.match(old):
                 yield Edit(*word.span(), self._letters(value, word, Kind.DATE))
 
-    def _drawn(self, items: Sequence[Item], *what: object) -> Item:
+    def _drawn[Item](self, items: Sequence[Item], *what: object) -> Item:
         return items[int.from_bytes(blake2b(ascii(what).encode(), key=self._key, digest_size=8).digest()) % len(items)]
 
 

@@ -42,7 +42,7 @@ def install_advice(system: GpuSystem) -> str:
             return f"{_TORCH}cu130"
         return (
             f"this Jetson runs L4T R{system.l4t} (JetPack 6 or older), for which there is no torch with GPU support "
-            "for Python 3.11; an Orin needs JetPack 7.2, and Xavier, TX2 and the first Nano are not supported"
+            "for Python 3.14; an Orin needs JetPack 7.2, and Xavier, TX2 and the first Nano are not supported"
         )
     if system.is_amd:
         return "install the ROCm build of torch: https://pytorch.org/get-started gives its --index-url"

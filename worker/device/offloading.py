@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Literal, Self, TypeAlias, get_args
+from typing import Literal, Self, get_args
 
-Offload: TypeAlias = Literal["none", "embedding", "optimizer", "blocks"]
+Offload = Literal["none", "embedding", "optimizer", "blocks"]
 OFFLOADS: tuple[Offload, ...] = get_args(Offload)  # in the order of their cost; each includes the earlier ones
 SHARED_MEMORY = "shared_memory"  # the reason for which a trainer does not measure offloading
 

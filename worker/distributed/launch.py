@@ -114,7 +114,7 @@ def check_launch(launch: LaunchConfig) -> None:
         raise ConfigError(f"launch.command: no program {launch.command[0]!r} is found on PATH")
 
 
-async def wait_for_connection(meeting: Rendezvous, ended: "asyncio.Task[int]", seconds: float) -> Connection | None:
+async def wait_for_connection(meeting: Rendezvous, ended: asyncio.Task[int], seconds: float) -> Connection | None:
     """Wait for the process group to connect. Return None if the launcher exits first. Raises TimeoutError."""
     connecting = asyncio.create_task(meeting.connection())
     try:

@@ -87,7 +87,11 @@ class Classifier:
     def predict(self, rows: Sequence[Row], batch_size: int, tally: Any = None) -> list[Prediction]:
         """See TaskModel."""
         examples = [self._preparation.inputs(row) for row in rows]
-        were_cut = [*map(self._preparation.is_truncated, rows, examples)] if self._has_texts else [False] * len(rows)
+        were_cut = (
+            [*map(self._preparation.is_truncated, rows, examples, strict=True)]
+            if self._has_texts
+            else [False] * len(rows)
+        )
         self._num_cut += sum(were_cut)
         self._num_records += len(rows)
         logits = np.empty((len(rows), len(self._labels)))

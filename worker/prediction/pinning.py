@@ -3,7 +3,6 @@
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 from raflora.common.tasks import task_spec
 from raflora.worker.adapter_files.prompting import PromptFormat, Prompting
@@ -15,10 +14,8 @@ from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.task import ModelError, tokenizer_in
 from raflora.worker.trainer.tasks.vision.processor import VisionProcessor
 
-Record = TypeVar("Record", bound=Prompting)
 
-
-def pinned(record: Record, base: Path, task: str) -> Record:
+def pinned[Record: Prompting](record: Record, base: Path, task: str) -> Record:
     """Return the record with what it lacks. It is unchanged if the folder has no usable tokenizer."""
     try:
         tokenizer = tokenizer_in(base)

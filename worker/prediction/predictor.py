@@ -8,7 +8,7 @@ from itertools import islice
 from os import PathLike, fspath
 from os.path import isfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Protocol, overload
 
 import numpy as np
 from PIL import Image
@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     from raflora.worker.prediction.answers import AnswerRecords
     from raflora.worker.prediction.chat import Chat
 
-Output = TypeVar("Output")
 Tally = ClassTally | EntityTally | AnswerTally | TermTally
 # Batches per window. A window is sorted by length, which saves padding. Images have one size and take much memory.
 _WINDOWS = {Input.IMAGE: 1, Input.AUDIO: 1, Input.PROMPT: 4}
@@ -173,7 +172,7 @@ class Inference:
 
         return self._in_windows(rows, compared)
 
-    def chat(self, system: str, variables: Mapping[str, Any]) -> "Chat":
+    def chat(self, system: str, variables: Mapping[str, Any]) -> Chat:
         """Load a language model for a conversation. Raises ConfigError if its chat template lacks a variable."""
         from raflora.worker.prediction.chat import Chat  # noqa: PLC0415
 
@@ -183,7 +182,7 @@ class Inference:
             raise ConfigError(f"--chat-template-kwargs: this model's chat template has no variable {unknown[0]!r}")
         return Chat(*self._switchable(), system, variables)
 
-    def _switchable(self) -> tuple[InferenceModel, "AnswerRecords", DecodingOptions]:
+    def _switchable(self) -> tuple[InferenceModel, AnswerRecords, DecodingOptions]:
         from raflora.worker.prediction.answers import decoding_options  # noqa: PLC0415
 
         records: Any = self.records
@@ -191,7 +190,7 @@ class Inference:
         options = decoding_options(model, records.tokens, self._max_new_tokens, usual=records.defaults.max_new_tokens)
         return model, records, options
 
-    def _in_windows(
+    def _in_windows[Output](
         self, rows: Iterable[Row], predict: Callable[[Sequence[Row]], Sequence[Output]]
     ) -> Iterator[tuple[Row, Output | None]]:
         remaining = iter(rows)

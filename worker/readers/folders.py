@@ -76,7 +76,7 @@ class Listing:
         unread = {why: [file for file in files if file not in read] for why, files in self.skipped.items()}
         return Listing(self.root, self.files, unread).notes
 
-    def without(self, files: Iterable[Path], why: str) -> "Listing":
+    def without(self, files: Iterable[Path], why: str) -> Listing:
         """Return the listing with those of the files that it reads moved to `skipped`."""
         moved = set(files).intersection(self.files)
         skipped = {**self.skipped, why: [*self.skipped.get(why, ()), *sorted(moved)]}

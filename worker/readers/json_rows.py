@@ -79,7 +79,7 @@ def _in_lines(path: Path, file: TextIO) -> Iterator[tuple[str, object]]:
         if line.strip():
             try:
                 found = _DECODER.decode(line)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 yield from _in_text(path, line.rstrip(), number)
             else:
                 yield f"{before}{number}", found

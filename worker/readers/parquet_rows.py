@@ -110,5 +110,5 @@ def _class_names_in(metadata: Mapping[bytes, bytes]) -> dict[str, list[str]]:
             for column, feature in inner.items()
             if isinstance(feature, dict) and feature.get("_type") == "ClassLabel"
         }
-    except (KeyError, TypeError, ValueError, AttributeError):
+    except KeyError, TypeError, ValueError, AttributeError:
         return {}  # not written by `datasets`, so indices refer to the federation's labels

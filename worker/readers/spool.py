@@ -46,7 +46,7 @@ class _Spool:
             content = json.dumps(values).encode()
             if os.pwrite(self._file.fileno(), content, self._size_bytes) < len(content):
                 return values
-        except (TypeError, ValueError, RecursionError, OSError):
+        except TypeError, ValueError, RecursionError, OSError:
             return values
         place = self._size_bytes << _SIZE_BITS | len(content)
         self._size_bytes += len(content)

@@ -5,7 +5,6 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from itertools import zip_longest
 from random import Random
-from typing import TypeAlias
 
 from raflora.common.reports.answer_scores import EXACT_MATCH, ROUGE_L
 from raflora.common.telemetry.metric_names import BASELINES
@@ -13,7 +12,7 @@ from raflora.worker.scoring.answer_kinds import kind_of, normal_form
 from raflora.worker.scoring.grading import Accepted, matches, score
 from raflora.worker.trainer_protocol import EXACT
 
-Measure: TypeAlias = Callable[[Accepted, str], float]  # an answer's score; larger is better
+type Measure = Callable[[Accepted, str], float]  # an answer's score; larger is better
 SEQ2SEQ_MEASURES: Mapping[str, Measure] = {EXACT_MATCH: partial(matches, EXACT), ROUGE_L: partial(score, ROUGE_L)}
 _CANDIDATES = 20
 _COMPARED = 200  # different references, on which each candidate is tried

@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import TypeAlias
 
 from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, Grade, headline_metric
 from raflora.worker.data.records.answers import normalize_answer
@@ -11,7 +10,7 @@ from raflora.worker.scoring.json_values import fields_in, filled
 from raflora.worker.scoring.word_overlap import rouge_l
 from raflora.worker.trainer_protocol import LAST_NUMBER
 
-Accepted: TypeAlias = tuple[str, ...]  # the reference answers of one record, any of which is right
+type Accepted = tuple[str, ...]  # the reference answers of one record, any of which is right
 _LABEL_RECORDS = 3  # a text of any length is a label if it is the reference of so many records,
 _LABEL_SHARE = 0.01  # and of this share of them
 

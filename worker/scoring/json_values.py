@@ -5,9 +5,9 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from decimal import Decimal
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, NoReturn
 
-Field: TypeAlias = tuple[tuple[str | int, ...], str, Any]  # the keys and indices that lead to a value, its type, itself
+type Field = tuple[tuple[str | int, ...], str, Any]  # the keys and indices that lead to a value, its type, itself
 _START = re.compile(r'\A[\[{]|(\[\s*)?\{\s*"')
 _MAX_STARTS = 100  # each attempt may read the rest of the text
 

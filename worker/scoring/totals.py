@@ -22,10 +22,10 @@ class AnsweredRecord:
     accepted: Accepted
     after: str | None
     before: str | None = None  # of the model with which training started
-    earlier: tuple["AnsweredRecord", ...] = ()  # a conversation's other trained answers
+    earlier: tuple[AnsweredRecord, ...] = ()  # a conversation's other trained answers
 
     @property
-    def answers(self) -> tuple["AnsweredRecord", ...]:
+    def answers(self) -> tuple[AnsweredRecord, ...]:
         """Each of the record's answers."""
         return (*self.earlier, self)
 

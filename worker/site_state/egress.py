@@ -103,7 +103,7 @@ def read_entries(state_dir: Path) -> tuple[tuple[Mapping[str, Any], ...], int]:
             _ = entry["kind"], entry["round"], entry["digest"], entry["words"], entry["size_bytes"]
             _ = entry["metrics"].keys()
             entries.append(entry)
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             unreadable += 1
     return tuple(entries), unreadable
 
@@ -150,7 +150,7 @@ class EgressCount:
             entry = json.loads(line)
             kinds = {entry["kind"]}
             time = datetime.fromisoformat(entry["time"])
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             kinds = set(_RESULTS)
             time = now
         counted = kinds.intersection(_RESULTS)

@@ -77,7 +77,7 @@ def read_rule(state_dir: Path) -> SplitRule:
             if any(entry["kind"] == "join" for entry in egress.read_entries(state_dir)[0]):
                 return _RULE.validate_python({"method": SplitMethod.LEGACY, **EARLIER_SPLIT_RULE})
             return SplitRule()
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         pass
     raise DataError(
         f"{state_dir / FILE} is missing or damaged, so the training and test records cannot be told apart; restore it "

@@ -50,7 +50,7 @@ class CheckpointFiles:
         self._group = group
         self._began_at = self._saved_at = time.monotonic()
 
-    def of_pass(self, name: str) -> "CheckpointFiles":
+    def of_pass(self, name: str) -> CheckpointFiles:
         """Return the files of one pass over the data, which this process saves without waiting for the others."""
         folder = self._folder / f"{name}-{self._group.rank}-of-{self._group.size}"
         return CheckpointFiles(folder, self._seconds, self._data_digest)

@@ -172,7 +172,7 @@ def _estimate(setup: DryRunSetup, run: DryRun, report: Report) -> StepCost:
     return StepCost(memory.first_bytes + example_bytes + others, scale * timer.steps[0], example_bytes=example_bytes)
 
 
-def _take_steps(setup: DryRunSetup, run: DryRun, timer: "_StepTimer") -> "tuple[_PeakMemory, _PeakMemory | None]":
+def _take_steps(setup: DryRunSetup, run: DryRun, timer: _StepTimer) -> tuple[_PeakMemory, _PeakMemory | None]:
     """Return the peaks of the device and, with offloading, of main memory."""
     model = setup.model
     limit_memory(model.device)
@@ -361,7 +361,7 @@ def _resident_peak_bytes() -> int:
     try:
         lines = _STATUS.read_text(encoding="ascii", errors="replace").splitlines()
         kibibytes = next(line.split()[1] for line in lines if line.startswith("VmHWM:"))
-    except (OSError, StopIteration):
+    except OSError, StopIteration:
         # As on macOS, which counts in bytes. This peak covers the lifetime of the process, so it is never too low.
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else _KIBI)
     return int(kibibytes) * _KIBI

@@ -6,16 +6,13 @@ module does not import torch.
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from raflora.worker.data.records.labels import Labels
 from raflora.worker.readers.rows import DataError
 from raflora.worker.site_state import egress
 
-Read = TypeVar("Read")
 
-
-def read_with_legacy_labels(
+def read_with_legacy_labels[Read](
     read: Callable[[Sequence[str]], Read], labels: Sequence[str], state_dir: Path
 ) -> tuple[Read, str]:
     """Call `read` with the label names, and fall back to class indices if this site has always used them.

@@ -8,14 +8,12 @@ import gc
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import TypeVar
 
 import structlog
 
 from raflora.common.errors import RafloraError
 from raflora.common.system.resource_limits import container_free_bytes, within_container_limit
 
-Result = TypeVar("Result")
 _GIB = 1 << 30
 # Substrings of the plain RuntimeErrors with which torch, Triton and the CUDA libraries report a lack of memory.
 _OUT_OF_MEMORY_TEXTS = (
@@ -50,7 +48,9 @@ class MicroBatch:
         self.at_most = at_most  # None: the whole batch
         self._halvings = halvings
 
-    def fit(self, work: Callable[[int], Result], *, batch_size: int, doing: str, device: str) -> tuple[Result, int]:
+    def fit[Result](
+        self, work: Callable[[int], Result], *, batch_size: int, doing: str, device: str
+    ) -> tuple[Result, int]:
         """Return the result of `work(size)` and the size that fit, a divisor of `batch_size`. Raises OutOfMemory.
 
         `doing` describes the work and its rank, as in "training at LoRA rank 8". `work` may be called several times and
@@ -86,7 +86,7 @@ class MicroBatch:
             self.at_most = size = smaller
 
 
-def load_within_memory(load: Callable[[], Result], *, lora_rank: int, device: str) -> Result:
+def load_within_memory[Result](load: Callable[[], Result], *, lora_rank: int, device: str) -> Result:
     """Return the result of `load`. Raises OutOfMemory if the model with LoRA of this rank does not fit in memory."""
     try:
         return load()

@@ -105,7 +105,7 @@ def main() -> int:
 class _Trainer:
     """The request handler, which processes one request at a time."""
 
-    def __init__(self, say: SendAnswer, stopping: threading.Event, group: "Group | None" = None) -> None:
+    def __init__(self, say: SendAnswer, stopping: threading.Event, group: Group | None = None) -> None:
         self._link = AgentLink(say, stopping, group)
         self._session: Session | None = None
         self._probed: ProbedModel | None = None
@@ -200,7 +200,7 @@ class _Trainer:
         )
 
 
-def _handler_of(request: Request) -> "Callable[[Session, Any], Answer]":
+def _handler_of(request: Request) -> Callable[[Session, Any], Answer]:
     """Return the function that answers a request on the loaded model. Raises InvalidRequest."""
     from raflora.worker.trainer.handlers import collecting, evaluating, training  # noqa: PLC0415
 

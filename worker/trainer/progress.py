@@ -33,7 +33,7 @@ class Progress:
     """A rate-limited progress reporter, which raises Stopped once the agent has canceled the task."""
 
     def __init__(
-        self, say: SendAnswer, activity: str, stopping: threading.Event, device: "torch.device | None" = None
+        self, say: SendAnswer, activity: str, stopping: threading.Event, device: torch.device | None = None
     ) -> None:
         self._say = say
         self._activity = activity
@@ -83,7 +83,7 @@ def read_requests(
     return requests
 
 
-def memory_bytes(device: "torch.device") -> int:
+def memory_bytes(device: torch.device) -> int:
     """Return the GPU's total memory, or on a CPU the host's, within a container's limit."""
     if device.type != "cpu":
         import torch  # noqa: PLC0415
@@ -94,7 +94,7 @@ def memory_bytes(device: "torch.device") -> int:
     return host_memory_bytes()
 
 
-def reserved_bytes(device: "torch.device | None") -> int:
+def reserved_bytes(device: torch.device | None) -> int:
     """Return the GPU memory that torch has reserved, or 0 if the device is not a GPU."""
     if device is None or device.type == "cpu":
         return 0

@@ -32,7 +32,7 @@ class Conversations:
     def __len__(self) -> int:
         return len(self.tokens)
 
-    def __getitem__(self, rows: list[int]) -> "Conversations":
+    def __getitem__(self, rows: list[int]) -> Conversations:
         return Conversations(**{name: values[rows] for name, values in vars(self).items()})
 
 

@@ -8,7 +8,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import ml_dtypes  # noqa: F401 - lets safetensors read bfloat16 into NumPy
 import numpy as np
@@ -157,7 +157,7 @@ def _values_of(tensor: _Tensor, layout: Layout) -> NDArray[Any]:
         values: NDArray[Any] = stored.get_tensor(tensor.key).astype(np.float32).astype(tensor.dtype)
     if not np.isfinite(values).all():
         raise Failed(f"--with-base: {tensor.key} is not finite in {tensor.dtype}; {CONVERT_INSTEAD}")
-    return values[layout.rows(tensor.key.rpartition(".")[0], len(values))]
+    return cast(NDArray[Any], values[layout.rows(tensor.key.rpartition(".")[0], len(values))])
 
 
 def _step_name(step: Mapping[str, Any]) -> str:

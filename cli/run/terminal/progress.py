@@ -3,13 +3,13 @@
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any, TypeAlias
+from typing import Any
 
 from raflora.common.reports.sums import ANSWER_SCORES, LEAKAGE
 from raflora.worker.agent.messages import Task, TaskKind
 from raflora.worker.trainer_protocol import ProgressMade
 
-Event: TypeAlias = Mapping[str, Any]  # the fields of one log line
+type Event = Mapping[str, Any]  # the fields of one log line
 
 _WAITING = "waiting for the other sites"
 _STAGES = {"loading": "joining", "joined": "joined", "the federation is over": "finishing"}

@@ -11,6 +11,7 @@ B = sum_k n_k / N s_k B_k and A = sum_k n_k / N A_k.
 """
 
 from collections.abc import Sequence
+from typing import cast
 
 import numpy as np
 
@@ -29,7 +30,7 @@ def replication_weights(ranks: Sequence[int], num_examples: Sequence[int], globa
     weights = owned(ranks, shares, global_rank)
     top = np.where(np.asarray(ranks) == largest, shares, 0.0)
     left_open = np.where(np.arange(global_rank) < largest, 1.0 - weights.sum(axis=0), 0.0)
-    return weights + np.outer(top / top.sum(), left_open)
+    return cast(Matrix, weights + np.outer(top / top.sum(), left_open))
 
 
 def merge(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int]) -> MergedModule:

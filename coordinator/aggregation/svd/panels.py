@@ -5,6 +5,7 @@ Gram matrix size use float64. This module knows nothing about operators or singu
 """
 
 from dataclasses import dataclass
+from typing import cast
 
 import numpy as np
 
@@ -40,13 +41,13 @@ class Basis:
         self._columns[:, self.width : end] = block
         self.width = end
 
-    def extend(self, panel: Array, floor: float) -> "Extension":
+    def extend(self, panel: Array, floor: float) -> Extension:
         """Append the panel's component outside the basis, dropping directions no longer than `floor`."""
         found = self.split(panel, floor)
         self.append(found.block)
         return found
 
-    def split(self, panel: Array, floor: float) -> "Extension":
+    def split(self, panel: Array, floor: float) -> Extension:
         """Split a panel into its components inside and outside the basis, without appending. Overwrites the panel."""
         coefficients = self.project(panel)
         block, triangle, gram = orthonormal(panel, floor)
@@ -62,7 +63,7 @@ class Basis:
         """Subtract the panel's component inside the basis in place, and return its coefficients."""
         coefficients = self.columns.T @ panel
         panel -= self.columns @ coefficients
-        return coefficients.astype(np.float64)
+        return cast(Matrix, coefficients.astype(np.float64))
 
 
 @dataclass(frozen=True)

@@ -40,7 +40,7 @@ class _Block:
     lora_B: Array  # [out_features, rows]
     weights: Array  # [rows, 1]
 
-    def narrowed(self, rows: int) -> "_Block":
+    def narrowed(self, rows: int) -> _Block:
         """Return a smaller contiguous block that reuses the start of this block's memory."""
         lora_B = self.lora_B.reshape(-1)[: len(self.lora_B) * rows].reshape(len(self.lora_B), rows)
         return _Block(self.lora_A[:rows], lora_B, self.weights[:rows])

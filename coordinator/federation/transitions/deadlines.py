@@ -5,7 +5,6 @@ Progress is reported in heartbeats and is not journaled. Only the deadline that 
 
 from collections.abc import Callable, Iterable
 from math import inf
-from typing import TypeAlias
 
 from raflora.common.recipe.partial_training import CHECKPOINT_SECONDS
 from raflora.common.secure_aggregation.roster import MaskedStep
@@ -14,7 +13,7 @@ from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.federation.state import Membership, State
 from raflora.coordinator.federation.workload import evaluation_seconds_left
 
-ProgressTimes: TypeAlias = Callable[[str], float]  # when a client last made progress, on the federation's clock
+type ProgressTimes = Callable[[str], float]  # when a client last made progress, on the federation's clock
 
 _SAMPLE_SHARE = 0.01  # of the time for all rounds, for the exchange of the bases or for one evaluation
 _MOST_OVERHEAD = 0.5  # of a round's time; a single slow evaluation must not leave the next round without training

@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 from uuid import uuid4
 
 import structlog
@@ -44,7 +44,6 @@ _UNREACHABLE = (
     "AWS_ALLOW_HTTP=true) and AWS_ACCESS_KEY_ID (if unset, the instance role's credentials are used)"
 )
 
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -64,12 +63,12 @@ class Bucket:
         self._fail_fast_until = 0.0
         self._requested_at: dict[int, float] = {}  # thread -> start time of its pending request
 
-    def __reduce__(self) -> tuple[type["Bucket"], tuple[str]]:
+    def __reduce__(self) -> tuple[type[Bucket], tuple[str]]:
         """Pickle only the URL, so that a helper process opens its own connection."""
         return Bucket, (self.url,)
 
     @cached_property
-    def _store(self) -> "S3Store":
+    def _store(self) -> S3Store:
         try:
             import botocore  # noqa: F401, PLC0415 - both are optional and slow to import
             from obstore.store import S3Store  # noqa: PLC0415
@@ -189,7 +188,7 @@ class Bucket:
         listed = self._store.list_with_delimiter(name.rpartition("/")[0] or None)["objects"]
         return next((each["size"] for each in listed if each["path"] == name), None)
 
-    def _request(self, request: Callable[[], T]) -> T:
+    def _request[T](self, request: Callable[[], T]) -> T:
         from obstore.exceptions import BaseError  # noqa: PLC0415
 
         if time.monotonic() < self._fail_fast_until:

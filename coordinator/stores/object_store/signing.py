@@ -46,17 +46,17 @@ class WebIdentity:
         self._session.set_default_client_config(bounds)
 
     @property
-    def credentials(self) -> "Credentials":
+    def credentials(self) -> Credentials:
         """The role's credentials, which botocore fetches on first use and renews before they expire."""
         return self._session.get_credentials()
 
-    def __call__(self) -> "S3Credential":
+    def __call__(self) -> S3Credential:
         """Return the current keys. They count as expired, so that obstore never keeps keys that were renewed."""
         from botocore.exceptions import BotoCoreError, ClientError  # noqa: PLC0415
 
         try:
             keys = self.credentials.get_frozen_credentials()
-        except (BotoCoreError, ClientError, OSError):
+        except BotoCoreError, ClientError, OSError:
             raise OSError(NO_ROLE) from None
         now = datetime.now(UTC)
         return {
@@ -70,7 +70,7 @@ class WebIdentity:
 class Signer:
     """Creates presigned URLs for one store. Missing credentials raise TooBusy: an instance role's may arrive later."""
 
-    def __init__(self, store: "S3Store") -> None:
+    def __init__(self, store: S3Store) -> None:
         self._store = store
         provider = store.credential_provider
         self._credentials: Credentials | None = provider.credentials if isinstance(provider, WebIdentity) else None
@@ -109,11 +109,11 @@ class Signer:
                 request = AWSRequest("PUT", where, {"Content-Length": str(size_bytes), "If-None-Match": "*"})
                 S3SigV4QueryAuth(keys, "s3", region, int(ADDRESS_SECONDS)).add_auth(request)
                 found.append(str(request.url))
-        except (BaseError, BotoCoreError, ClientError, OSError):
+        except BaseError, BotoCoreError, ClientError, OSError:
             raise TooBusy(_NO_KEYS) from None
         return found
 
-    def _found_credentials(self) -> "Credentials":
+    def _found_credentials(self) -> Credentials:
         from botocore.session import Session  # noqa: PLC0415
 
         if self._credentials is None:

@@ -142,7 +142,7 @@ def check_files(tls: Tls) -> None:
     try:
         if tls.ca_file is not None:
             context.load_verify_locations(tls.ca_file)
-    except (ssl.SSLError, OSError):
+    except ssl.SSLError, OSError:
         raise ConfigError(f"tls: {tls.ca_file} holds no certificate in PEM form") from None
     if tls.certificate_file is None:
         return

@@ -65,7 +65,7 @@ async def _gpus(config: WorkerConfig) -> list[tuple[str, str]]:
         async with asyncio.timeout(QUERY_SECONDS):
             output, _ = await process.communicate()
         return [(str(gpu_id), str(name)) for gpu_id, name in json.loads(output.splitlines()[-1])]
-    except (TimeoutError, ValueError, IndexError):
+    except TimeoutError, ValueError, IndexError:
         log.warning("which GPU this is cannot be told, so that no turns are taken", exit_code=process.returncode)
         return []
     finally:

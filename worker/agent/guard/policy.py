@@ -6,7 +6,7 @@ independently of the policy.
 
 import math
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import AdapterSpec
@@ -29,7 +29,6 @@ _SHOWN = 8  # maximum number of list entries in a message
 
 _TOO_SHORT = "with so little training, individual updates can be recovered from the sum"
 Names = tuple[str, ...]
-Number = TypeVar("Number", int, float)
 
 
 class PolicyRefused(RafloraError):
@@ -400,5 +399,5 @@ def _if_both(one: bool | None, other: bool | None) -> bool | None:
     return other if one is None else one and other is not False
 
 
-def _least(one: Number | None, other: Number | None) -> Number | None:
+def _least[Number: (int, float)](one: Number | None, other: Number | None) -> Number | None:
     return min((limit for limit in (one, other) if limit is not None), default=None)

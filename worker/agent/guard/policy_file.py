@@ -71,6 +71,6 @@ def _is_8_bit(model: ModelConfig) -> bool:
     try:
         checkpoint = json.loads((Path(model.path).expanduser() / "config.json").read_bytes())
         is_stored_in_8_bits = bool(checkpoint["quantization_config"]["load_in_8bit"])
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         is_stored_in_8_bits = False
     return is_stored_in_8_bits or model.quantization == "8bit"

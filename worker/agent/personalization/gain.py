@@ -120,4 +120,6 @@ def result_table(gain: Gain) -> list[str]:
 def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
     """Lay out a plain table, with the first column on the left and the others on the right."""
     first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-    return ["  ".join([title.ljust(first), *map(str.rjust, cells, widths)]).rstrip() for title, *cells in rows]
+    return [
+        "  ".join([title.ljust(first), *map(str.rjust, cells, widths, strict=True)]).rstrip() for title, *cells in rows
+    ]

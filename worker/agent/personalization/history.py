@@ -64,7 +64,7 @@ class ReceivedAdapter:
     round: int | None = None  # of a final adapter, if the coordinator has named it
 
     @classmethod
-    def of(cls, result: FinalAdapter) -> "ReceivedAdapter":
+    def of(cls, result: FinalAdapter) -> ReceivedAdapter:
         """Return the record of a final adapter."""
         return cls(result.adapter, result.remainder, result.lora_rank, result.scaling, round=result.round)
 
@@ -77,7 +77,7 @@ class OptOutList:
     groups: tuple[str | None, str | None]  # data.group_column and data.group_by
 
     @classmethod
-    def of(cls, data: DataConfig) -> "OptOutList":
+    def of(cls, data: DataConfig) -> OptOutList:
         """Return the list that these settings name, as it is now."""
         return cls(content_digest(str(data.opt_out or "")), (data.group_column, data.group_by))
 
@@ -174,7 +174,7 @@ def read_history(state_dir: Path) -> TrainingHistory | None:
         content = current_history((state_dir / WORK / _FILE).read_bytes())
         past = _codec().validate_json(content)
         return _with_settings(past, located_in_state(json.loads(past.federation.load.config_json), state_dir))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

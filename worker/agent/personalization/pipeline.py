@@ -189,7 +189,7 @@ def stored_gain_key(state_dir: Path) -> str:
     try:
         content = json.loads((state_dir / HOME / GAIN_FILE).read_bytes())
         return f"{content['of']} {content.get('records', '')} {content.get('train_digest', '')}"
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return ""
 
 
@@ -200,5 +200,5 @@ def _read_gain(folder: Path, of: str) -> Gain | None:
         made_of = content.pop("of")
         content = {name: value for name, value in content.items() if value is not None}
         return TypeAdapter(Gain).validate_python(content) if of in ("", made_of) else None
-    except (OSError, ValueError, KeyError, TypeError, AttributeError, InvalidRequest):
+    except OSError, ValueError, KeyError, TypeError, AttributeError, InvalidRequest:
         return None

@@ -99,7 +99,7 @@ def read_progress(state_dir: Path) -> PersonalizationProgress:
     try:
         content = json.loads((state_dir / WORK / _FILE).read_bytes())
         return PersonalizationProgress(**{**content, "answers": tuple(content["answers"])})
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return PersonalizationProgress()
 
 

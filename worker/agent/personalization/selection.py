@@ -60,7 +60,7 @@ class Outcomes:
         """Whether a comparison is meaningful: there are enough records, and they are not all of one class."""
         return len(self.home) > FEW_RECORDS and self.num_classes != 1
 
-    def difference(self, outcomes: Sequence[float], than: Sequence[float]) -> "Difference":
+    def difference(self, outcomes: Sequence[float], than: Sequence[float]) -> Difference:
         """Return the lead of `outcomes` over `than`, using a paired comparison if possible."""
         if self.is_paired:
             return difference(outcomes, than, self.record_weight)

@@ -54,7 +54,7 @@ class Sources:
     settings: dict[str, Any] = field(default_factory=dict)  # of model and data; empty if they are unknown
 
     @classmethod
-    def of(cls, global_adapter: str, digests: DataDigests, config: WorkerConfig) -> "Sources":
+    def of(cls, global_adapter: str, digests: DataDigests, config: WorkerConfig) -> Sources:
         """Return the sources of a model that is made with these settings."""
         sections = {"state_dir", "model", "data", "trainer"}
         return cls(global_adapter, digests, with_absolute_paths(config.model_dump(mode="json", include=sections)))

@@ -12,7 +12,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, TypeAlias
+from typing import Any, cast
 
 import numpy as np
 
@@ -29,9 +29,9 @@ _NEGLIGIBLE = 1e-4  # fraction of delta reserved for mass outside the grid, whic
 _LARGEST_EXPONENT = 300.0  # well below floating-point overflow
 _NEAR = 100  # the grid is dense for this many points on each side of 0; beyond, the spacing is loss / _NEAR
 
-Array: TypeAlias = np.ndarray[Any, np.dtype[np.float64]]
-GridIndices: TypeAlias = np.ndarray[Any, np.dtype[np.int64]]
-Spectrum: TypeAlias = np.ndarray[Any, np.dtype[np.complex128]]
+type Array = np.ndarray[Any, np.dtype[np.float64]]
+type GridIndices = np.ndarray[Any, np.dtype[np.int64]]
+type Spectrum = np.ndarray[Any, np.dtype[np.complex128]]
 _POWERS: Array = np.geomspace(1e-2, 1e3, 21)  # orders of the exponential moments used in the Chernoff bound
 
 
@@ -220,9 +220,9 @@ def _inverse_loss(steps: Steps, losses: Array) -> Array:
     rate = steps.sampling_rate
     noise = steps.noise
     if rate == 1:
-        return noise**2 * losses + 0.5
+        return cast(Array, noise**2 * losses + 0.5)
     with np.errstate(divide="ignore"):
-        return noise**2 * np.log(np.maximum(np.expm1(losses) + rate, 0) / rate) + 0.5
+        return cast(Array, noise**2 * np.log(np.maximum(np.expm1(losses) + rate, 0) / rate) + 0.5)
 
 
 def _between(edges: Array) -> Array:

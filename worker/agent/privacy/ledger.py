@@ -118,7 +118,7 @@ def unit_of(config: WorkerConfig) -> PrivacyUnit:
     """Return the unit of privacy, or an empty one if the ledger rules out any release, as the first task reports."""
     try:
         return unit_of_ledger(_read(ledger_file(config.state_dir)), config)
-    except (LedgerDamaged, PolicyRefused):
+    except LedgerDamaged, PolicyRefused:
         return PrivacyUnit("")
 
 

@@ -7,7 +7,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import structlog
 from pydantic import Field, ValidationError
@@ -27,7 +27,7 @@ FILE_NAME = "probe.json"
 _NO_RANK = "rank = 0 uses the rank proposed by `raflora probe`, but {}; run `raflora probe --config ...` or set rank"
 _MEMORY_TOLERANCE = 0.02  # other driver or kernel versions reserve slightly different amounts of memory
 
-Quantization: TypeAlias = Literal["none", "8bit", "4bit"]
+Quantization = Literal["none", "8bit", "4bit"]
 
 log = structlog.get_logger()
 
@@ -179,7 +179,7 @@ class ResolvedConfig:
         """The throughput to report in the rank profile; 0 if it was not measured."""
         return self.probe.examples_per_second(self.config.rank) if self.probe is not None else 0.0
 
-    def on(self, loaded: Loaded) -> "ResolvedConfig":
+    def on(self, loaded: Loaded) -> ResolvedConfig:
         """Drop the probe results, with a warning, if the trainer loaded other weights or uses another device.
 
         Raises ConfigError instead if the rank came from those results.

@@ -33,7 +33,7 @@ class Secrets:
     arrived: str = ""  # digest of the member list that was confirmed, or for which the sum was unmasked
 
     @classmethod
-    def new(cls, attempt: Attempt, client_id: str, update: str) -> "Secrets":
+    def new(cls, attempt: Attempt, client_id: str, update: str) -> Secrets:
         """Create secrets with fresh keys."""
         return cls(attempt, client_id, update, crypto.new_key(), crypto.new_key())
 

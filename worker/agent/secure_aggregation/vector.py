@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from math import prod, sqrt
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,9 +31,6 @@ from raflora.common.secure_aggregation.vectors import METERS, segment_words, ten
 from raflora.common.secure_aggregation.wide_sum import to_wide_words
 from raflora.common.system.threads import in_threads, single_threaded_blas
 from raflora.worker.agent.secure_aggregation.secrets import Secrets, masks_of
-
-_Float = TypeVar("_Float", np.float32, np.float64)
-_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True)
@@ -99,7 +95,9 @@ class _Changes:
             return np.zeros_like(ended) if is_omitted else self._core_clip_factor * ended
         return self._tensor_clip_factor * (ended if self._began is None else ended - tensor_in(self._began, name))
 
-    def of_module(self, name: str, dtype: type[_Float]) -> tuple[NDArray[_Float], NDArray[_Float]]:
+    def of_module[Float: (np.float32, np.float64)](
+        self, name: str, dtype: type[Float]
+    ) -> tuple[NDArray[Float], NDArray[Float]]:
         """Return the changes of lora_A and lora_B. Only lora_B is multiplied by the site's scaling."""
         if self._began is None:
             ended = module_in(self.ended, name)
@@ -260,7 +258,7 @@ def masked_wide_words(values: Numbers, kept: Secrets, roster: Roster, sharers: f
     return words.astype("<u8", copy=False).tobytes()
 
 
-def _by_module(function: Callable[[str], _Result], layout: Layout) -> Iterator[_Result]:
+def _by_module[Result](function: Callable[[str], Result], layout: Layout) -> Iterator[Result]:
     names = (module.name for module in layout.spec.modules)
     return in_threads(function, names, num_values=layout.rank * layout.spec.per_rank)
 

@@ -11,7 +11,6 @@ from typing import Any
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.system.background import in_background
 from raflora.worker.agent.supervision.process import RunningTrainer
-from raflora.worker.agent.supervision.supervisor import Result as Answer
 from raflora.worker.agent.supervision.supervisor import TrainerProcess, send_end
 from raflora.worker.config import CUSTOM, WorkerConfig
 from raflora.worker.trainer_protocol import End, Request
@@ -30,13 +29,13 @@ class ScriptLeft(RafloraError):
 class JoinedScript(TrainerProcess):
     """A script that called `raflora.join`. The script started this agent, so the agent never starts or stops it."""
 
-    def __init__(self, max_task_seconds: float, running: RunningTrainer, leaving: "asyncio.Task[bytes]") -> None:
+    def __init__(self, max_task_seconds: float, running: RunningTrainer, leaving: asyncio.Task[bytes]) -> None:
         """Wrap the script. `leaving` completes when the script is gone; a non-empty result means it left for good."""
         super().__init__(max_task_seconds)
         self._joined = running
         self._leaving = leaving
 
-    async def while_there(self, waiting: Coroutine[Any, Any, Answer]) -> Answer:
+    async def while_there[Answer](self, waiting: Coroutine[Any, Any, Answer]) -> Answer:
         """Await `waiting`. Raises ScriptLeft if the script exits first."""
         async with in_background(waiting) as work:
             await asyncio.wait((work, self._leaving), return_when=asyncio.FIRST_COMPLETED)

@@ -11,7 +11,7 @@ import json
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
@@ -59,8 +59,6 @@ MAX_PERSONALIZATION_SECONDS = 7 * 86_400.0  # for personalization training, whic
 STOP_SECONDS = 20.0  # grace period between a Stop request and killing the trainer: one step of a slow model
 SCRIPT_ENDS_SECONDS = 600.0  # time for a script that the worker started to save its results at the end
 
-Expected = TypeVar("Expected", Previewed, Loaded, Trained, Evaluated, Collected, DryRunDone)
-Result = TypeVar("Result")
 OnProgress = Callable[[ProgressMade], None]
 
 log = structlog.get_logger()
@@ -143,7 +141,7 @@ class TrainerProcess:
             if not request.is_survey:
                 await self.stop()
 
-    async def while_there(self, waiting: Coroutine[Any, Any, Result]) -> Result:
+    async def while_there[Result](self, waiting: Coroutine[Any, Any, Result]) -> Result:
         """Await `waiting` while there is nothing to train. Subclasses also watch for the trainer's exit."""
         return await waiting
 
@@ -176,7 +174,9 @@ class TrainerProcess:
         if not self.turns.is_at_work:
             self.turns.give_back()
 
-    async def _work(self, request: Request, expected: type[Expected], on_progress: OnProgress) -> Expected:
+    async def _work[Expected: (Previewed, Loaded, Trained, Evaluated, Collected, DryRunDone)](
+        self, request: Request, expected: type[Expected], on_progress: OnProgress
+    ) -> Expected:
         if self.order is None:
             raise RuntimeError("load() must be called before any task")
         if not self.turns.has_turn:  # callers that report their waiting time acquire the device themselves
@@ -218,7 +218,9 @@ class TrainerProcess:
         """Handle a request that timed out."""
         await self.stop()
 
-    async def _send_request(self, request: Request, expected: type[Expected], on_progress: OnProgress) -> Expected:
+    async def _send_request[Expected: (Previewed, Loaded, Trained, Evaluated, Collected, DryRunDone)](
+        self, request: Request, expected: type[Expected], on_progress: OnProgress
+    ) -> Expected:
         """Send one request and return its answer. Any error other than a reported failure stops the trainer."""
         running = self._running
         if running is None:

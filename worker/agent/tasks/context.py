@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
@@ -34,7 +34,6 @@ from raflora.worker.policy_config import SitePolicy
 from raflora.worker.site_state.egress import EgressEntry
 from raflora.worker.trainer_protocol import REFERENCE_FILE, Evaluate, ProgressMade, RemainderFile, Train, to_line
 
-Result = TypeVar("Result")
 _INTERRUPTIONS = ("time_limit", "script_failed")  # the failures that count as a kill
 _FIRST_SECONDS = 10.0
 _LONGEST_SECONDS = 300.0
@@ -221,7 +220,7 @@ class TaskContext:
             **fields,
         )
 
-    async def within_time_limit(
+    async def within_time_limit[Result](
         self, transfer: Coroutine[Any, Any, Result], what: str, failure: type[TaskFailed] = TaskFailed
     ) -> Result:
         """Await a transfer. Raises `failure` at the time limit, so that a slow peer cannot block the worker."""

@@ -10,7 +10,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from raflora.common.lora.codec import digest_of
 from raflora.common.modes import TrainedParts
@@ -35,8 +34,6 @@ from raflora.worker.agent.tasks.kinds import Description, Report, ReportKind, Up
 from raflora.worker.site_state import egress
 
 _REPEATED_NOISE = 3.0  # of a site without a budget, for values that were already in a sum with other members
-
-_Participant = TypeVar("_Participant", bound=Participant)
 
 
 @dataclass(frozen=True)
@@ -310,7 +307,7 @@ def _masked_task(site: TaskContext) -> MaskedTask:
     return site.task.masked
 
 
-def _participant(site: TaskContext, kind: type[_Participant]) -> _Participant:
+def _participant[Member: Participant](site: TaskContext, kind: type[Member]) -> Member:
     client = site.worker.client
     # The members of an evaluation's sum compare only its evaluation plan.
     has_cores = site.terms.trained_parts is TrainedParts.FACTORS_AND_CORE and site.task.kind is not TaskKind.EVALUATE

@@ -5,7 +5,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from math import isinf
 from pathlib import Path
-from typing import TypeAlias
 
 import structlog
 
@@ -53,7 +52,7 @@ from raflora.worker.trainer_protocol import Evaluate, Privacy, Train, Trained
 
 # Records one round of DP-SGD in the ledger, and returns its parameters and the digest of the entry. It is given
 # the folder of the round's checkpoints, in which each subfolder is named after the entry that paid for it.
-PayForTraining: TypeAlias = Callable[[PrivacyPolicy, Path], Awaitable[tuple[Privacy, str]]]
+type PayForTraining = Callable[[PrivacyPolicy, Path], Awaitable[tuple[Privacy, str]]]
 log = structlog.get_logger()
 
 

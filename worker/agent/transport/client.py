@@ -12,7 +12,7 @@ from contextlib import aclosing, asynccontextmanager
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from io import BufferedIOBase
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, cast
 
 import grpc
 import grpc.aio
@@ -60,8 +60,7 @@ _PROBE_SECONDS = 3.0  # timeout for each step of diagnosing a proxy or TLS failu
 
 _SERVICE = pb.DESCRIPTOR.services_by_name["FederationService"].full_name
 
-Answer = TypeVar("Answer")
-UploadCall: TypeAlias = "grpc.aio.StreamUnaryCall[Chunk, pb.UploadAdapterResponse]"
+type UploadCall = grpc.aio.StreamUnaryCall[Chunk, pb.UploadAdapterResponse]
 
 
 @dataclass(frozen=True)
@@ -207,7 +206,7 @@ class CoordinatorClient:
         answer = await self._answer(self._connection.federation.Heartbeat(request, timeout=self._rpc_seconds))
         return answer.directive != pb.LEASE_DIRECTIVE_STOP
 
-    async def download(self, blob: Blob, offset: int) -> AsyncGenerator[bytes | memoryview, None]:
+    async def download(self, blob: Blob, offset: int) -> AsyncGenerator[bytes | memoryview]:
         """Stream a blob from an offset. May raise Unavailable at any point. The caller must close the iterator.
 
         Raises CorruptTransfer for a chunk that cannot be decoded.
@@ -361,7 +360,7 @@ class CoordinatorClient:
         request = pb.LeaveRequest(**self._me, reason=reason)
         await self._answer(self._connection.federation.Leave(request, timeout=timeout_seconds))
 
-    async def _answer(self, call: Awaitable[Answer]) -> Answer:
+    async def _answer[Answer](self, call: Awaitable[Answer]) -> Answer:
         """Await the response to a call that was just started."""
         async with self._calling():
             return await call
@@ -431,7 +430,7 @@ class UploadStatus:
             self.told = grpc.aio.AioRpcError(code, *metadata, details)
 
 
-def _run_synchronously(known: Coroutine[Any, Any, Answer]) -> Answer:
+def _run_synchronously[Answer](known: Coroutine[Any, Any, Answer]) -> Answer:
     """Run a coroutine that never suspends. By the next event loop iteration, its result might have changed."""
     try:
         known.send(None)
@@ -447,6 +446,6 @@ async def write(call: UploadCall, chunks: Generator[Chunk]) -> None:
         async for chunk in pieces:
             try:
                 await call.write(chunk)
-            except (asyncio.InvalidStateError, grpc.aio.AioRpcError):
+            except asyncio.InvalidStateError, grpc.aio.AioRpcError:
                 return
     await call.done_writing()

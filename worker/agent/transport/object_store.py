@@ -43,7 +43,7 @@ class Transfers:
         """The address of the coordinator in use."""
         return self._client.address
 
-    async def download(self, blob: Blob, offset: int) -> AsyncGenerator[bytes | memoryview, None]:
+    async def download(self, blob: Blob, offset: int) -> AsyncGenerator[bytes | memoryview]:
         """Stream a blob like `CoordinatorClient.download`. The caller must close the iterator."""
         is_suspect = blob.digest == self._last_digest and not offset
         if self._may_use_store and not is_suspect:
@@ -107,7 +107,7 @@ class Transfers:
         what = "adapters come from" if self._client.wants_planes else "adapters and updates go through"
         self._log_once(log.info, f"{what} the object store", store=self._store)
 
-    async def _from_store(self, blob: Blob, offset: int) -> AsyncGenerator[bytes | memoryview, None]:
+    async def _from_store(self, blob: Blob, offset: int) -> AsyncGenerator[bytes | memoryview]:
         while offset < blob.size_bytes:
             addresses, piece_bytes = await self._client.locate(blob, offset)
             if not addresses or not piece_bytes:

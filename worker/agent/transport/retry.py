@@ -9,7 +9,6 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import structlog
 from tenacity import AsyncRetrying, retry_if_exception
@@ -24,7 +23,6 @@ REMIND_SECONDS = 30.0
 _DOUBLINGS = 10  # more than enough to get from the first delay to the longest
 _DOCTOR_HINT = "; `raflora doctor --config FILE`, with this worker's settings, looks for the cause"
 
-Answer = TypeVar("Answer")
 
 log = structlog.get_logger()
 
@@ -74,7 +72,7 @@ class Retrier:
         elif self._until_reminder() <= 0:
             self._remind()
 
-    async def run(self, operation: Callable[[], Awaitable[Answer]]) -> Answer:
+    async def run[Answer](self, operation: Callable[[], Awaitable[Answer]]) -> Answer:
         """Run an operation until it succeeds.
 
         Transient errors (no connection, an overloaded coordinator, an internal error) are retried indefinitely. Any
@@ -91,7 +89,7 @@ class Retrier:
         """Back off before the next attempt."""
         await self._sleep(pause_seconds(failures, self._clock.chance()))
 
-    async def _attempt(self, operation: Callable[[], Awaitable[Answer]]) -> Answer:
+    async def _attempt[Answer](self, operation: Callable[[], Awaitable[Answer]]) -> Answer:
         try:
             answer = await (operation() if self._lost_since is None else self._reminding(operation))
         except RafloraError as error:
@@ -111,7 +109,7 @@ class Retrier:
             self._remind()
         await self._clock.sleep(left)
 
-    async def _reminding(self, operation: Callable[[], Awaitable[Answer]]) -> Answer:
+    async def _reminding[Answer](self, operation: Callable[[], Awaitable[Answer]]) -> Answer:
         """Run one attempt, logging periodic reminders while it is unanswered."""
         async with in_background(operation()) as attempt:
             while not (await asyncio.wait({attempt}, timeout=REMIND_SECONDS))[0]:

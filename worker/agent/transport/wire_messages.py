@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import asdict, fields
 from functools import partial
-from typing import Literal, TypeVar
+from typing import Any, Literal
 
 from raflora.common.changes.references import ChangeTransfer, Patch
 from raflora.common.errors import InvalidRequest
@@ -29,19 +29,20 @@ from raflora.worker.agent.messages import (
 )
 from raflora.worker.trainer_protocol import EvaluationPlan
 
-_Value = TypeVar("_Value", EvaluationPlan, HandshakeResult, JoinResult, MaskedMember, MaskedTask, ModelRequest, Task)
-
 _MAX_TIME_LIMIT_SECONDS = 1e9  # a larger limit, or one that is not a number, stands for none
 download_chunk_of = partial(parse_chunk, pb.DownloadAdapterResponse)
 
 
-def _read(kind: type[_Value], message: object, /, **converted: object) -> _Value:
+def _read[Value: (EvaluationPlan, HandshakeResult, JoinResult, MaskedMember, MaskedTask, ModelRequest, Task)](
+    kind: type[Value], message: object, /, **converted: object
+) -> Value:
     """Build a dataclass from a message's fields of the same names, except for those that are already `converted`."""
     copied = {field.name: getattr(message, field.name) for field in fields(kind) if field.name not in converted}
     repeated = {
         name: tuple(value) for name, value in copied.items() if not isinstance(value, str | bytes | int | float)
     }
-    return kind(**(copied | repeated | converted))
+    values: dict[str, Any] = copied | repeated | converted
+    return kind(**values)
 
 
 def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:

@@ -79,7 +79,7 @@ class Table:
         return found.most_common(1)[0][0] if found else ""
 
     @cached_property
-    def parts(self) -> tuple["Table", ...]:
+    def parts(self) -> tuple[Table, ...]:
         """A table for each format, if the files of a language model differ in it. Otherwise it is empty."""
         files = by_file(self.rows) if self.task == CAUSAL_LM else []
         formats: dict[str, list[Row]] = {}

@@ -163,7 +163,7 @@ def suggested_settings(table: Table) -> str:
     chosen = {key: name for key, name in table.config if key in _NEEDED and name in names}
     try:
         found = _detect(replace(table, rows=table.rows[:_SAMPLE]), chosen)
-    except (ConfigError, DataError):
+    except ConfigError, DataError:
         return ""
     flags = [setting(key, name) for key, name in found.columns.items() if name != getattr(table.config, key)]
     return " ".join([*flags, *([setting("one_hot", True)] if found.one_hot and not table.config.one_hot else [])])

@@ -6,13 +6,13 @@ All images of a site share one intensity range, because brightness is meaningful
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, BinaryIO, TypeAlias
+from typing import Any, BinaryIO
 
 import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-Levels: TypeAlias = NDArray[Any]  # [height, width], or with color and alpha channels as the last axis
+type Levels = NDArray[Any]  # [height, width], or with color and alpha channels as the last axis
 
 _MOST = 255  # the maximum level in a model's input
 _BITS = (8, 10, 12, 14, 16)  # bit depths of cameras, scanners and microscopes

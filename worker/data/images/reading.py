@@ -195,7 +195,7 @@ def _on_white(image: Image.Image) -> Image.Image:
 def _from_rows(value: object, where: str) -> Image.Image:
     try:
         gray = np.asarray(value, dtype=np.float64)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         gray = np.empty(0)
     if gray.ndim != 2 or gray.size == 0:
         raise DataError(

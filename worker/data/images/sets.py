@@ -3,7 +3,6 @@
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 import structlog
@@ -14,7 +13,7 @@ from raflora.worker.data.images.levels import Range, range_of
 from raflora.worker.data.images.reading import GRAY_LEVELS, check_image, has_own_window, levels_in, read_image
 from raflora.worker.readers.rows import DataError
 
-ImageCell: TypeAlias = tuple[object, str, Callable[[str], Path]]  # an image cell, its location, and a path resolver
+type ImageCell = tuple[object, str, Callable[[str], Path]]  # an image cell, its location, and a path resolver
 
 _MOST_READ = 2000  # images sampled to determine the intensity range
 _MOST_SEEN = 32  # images sampled for the contrast check

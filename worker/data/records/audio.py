@@ -42,7 +42,7 @@ def read_audio(row: Row, column: str, rate: int) -> NDArray[np.float32]:
 def audio_fingerprint(row: Row, column: str) -> bytes:
     """Return a digest of the recording's bytes. Raises DataError."""
     with _content(row, column) as file:
-        return file_digest(file, lambda: blake2b(digest_size=16)).digest()  # type: ignore[arg-type]
+        return file_digest(file, lambda: blake2b(digest_size=16)).digest()
 
 
 @contextmanager

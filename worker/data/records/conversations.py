@@ -6,7 +6,7 @@ This module is pure and uses no tokenizer, torch or file. Every error names the 
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeAlias
+from typing import Any
 
 from raflora.common.reports.preprocessing import fill_template, with_system_message
 from raflora.worker.config import DataConfig
@@ -77,7 +77,7 @@ class PlainText:
     text: str
 
 
-Record: TypeAlias = Instruction | Conversation | PlainText
+type Record = Instruction | Conversation | PlainText
 
 
 def check_language_settings(config: DataConfig) -> None:

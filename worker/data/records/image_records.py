@@ -42,7 +42,7 @@ class MarkedRecord:
     """A record whose texts hold IMAGE_MARK in place of each image."""
 
     row: Row
-    images: tuple["ImageCell", ...]
+    images: tuple[ImageCell, ...]
 
 
 def chat_settings(config: DataConfig) -> DataConfig:

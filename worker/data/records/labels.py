@@ -10,14 +10,13 @@ from dataclasses import dataclass
 from decimal import Decimal
 from functools import lru_cache
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from raflora.common.text.formatting import first_few
 from raflora.worker.data.records.one_hot import marked_class
 from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.rows import ClassName, DataError, NumberText, Row, is_null, parse_literal, unwrapped
 
-Value = TypeVar("Value", bound=Hashable)
 # Matches 1, 01, 1.0, 1e2 and 1,5, but not 1,000, which means a thousand or one depending on the locale.
 _NUMBER = re.compile(r"[-+]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:e[-+]?[0-9]+)?|[-+]?[0-9]+,(?:[0-9]{1,2}|[0-9]{4,})")
 # Localized booleans, as spreadsheets and forms write them.
@@ -158,7 +157,7 @@ class _Zeros:
     may_lack: bool  # whether leading zeros may be missing, so that 1 matches the class 01
 
     @classmethod
-    def of(cls, numbers: Mapping[str, Decimal]) -> "_Zeros":
+    def of(cls, numbers: Mapping[str, Decimal]) -> _Zeros:
         """Derive the rules from the spelling of the numeric class names."""
         values = sorted(numbers.values())
         counted = [values[0] + place for place in range(len(values))] if values else []
@@ -191,7 +190,7 @@ def _value_of(name: str) -> Decimal | None:
     return value if limit is None or abs(value) < limit else None
 
 
-def _places(values: Iterable[Value | None]) -> dict[Value, int]:
+def _places[Value: Hashable](values: Iterable[Value | None]) -> dict[Value, int]:
     """Return the index of each value that occurs exactly once."""
     found = list(values)
     count = Counter(found)

@@ -66,20 +66,20 @@ class Message:
         """The reasoning that the turn holds apart from its content."""
         return str(self.more.get(THOUGHTS[0], ""))
 
-    def with_calls(self, calls: Sequence[Mapping[str, Any]]) -> "Message":
+    def with_calls(self, calls: Sequence[Mapping[str, Any]]) -> Message:
         """Return the turn with these tool calls."""
         return replace(self, more={**self.more, TOOL_CALLS: list(calls)})
 
-    def with_reasoning(self, text: str) -> "Message":
+    def with_reasoning(self, text: str) -> Message:
         """Return the turn with this reasoning, unless that is empty."""
         return replace(self, more={**self.more, **dict.fromkeys(THOUGHTS, text)}) if text else self
 
-    def without_reasoning(self) -> "Message":
+    def without_reasoning(self) -> Message:
         """Return the turn without the reasoning in its content or beside it."""
         more = {key: value for key, value in self.more.items() if key not in THOUGHTS}
         return replace(self, content=self.split_content()[1], more=more)
 
-    def with_inline_reasoning(self) -> "Message":
+    def with_inline_reasoning(self) -> Message:
         """Return the turn with its reasoning at the start of its content."""
         opening, closing = REASONING_TAGS[0]
         content = f"{opening}\n{self.reasoning}{closing}{self.content}"

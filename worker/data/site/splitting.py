@@ -4,7 +4,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from pathlib import Path
-from typing import TypeAlias
 
 from raflora.worker.config import DataConfig
 from raflora.worker.data.columns.checks import Table
@@ -15,7 +14,7 @@ from raflora.worker.readers.rows import Row
 from raflora.worker.site_state.split_rule import SplitRule
 
 # The split by `SplitMethod.LEGACY`, from the records of the training and the test file.
-LegacySplit: TypeAlias = Callable[[list[Row], list[Row], DataConfig], tuple[list[Row], list[Row]]]
+type LegacySplit = Callable[[list[Row], list[Row], DataConfig], tuple[list[Row], list[Row]]]
 
 
 @dataclass(frozen=True)
@@ -45,13 +44,13 @@ class SiteSplit:
         """The cells of the training and of the test records."""
         return [one.row for one in self.train], [one.row for one in self.test]
 
-    def only(self, rows: Sequence[Row]) -> "SiteSplit":
+    def only(self, rows: Sequence[Row]) -> SiteSplit:
         """Return the split with only these of its records."""
         kept = set(map(id, rows))
         train, test = ([one for one in side if id(one.row) in kept] for side in (self.train, self.test))
         return replace(self, train=train, test=test)
 
-    def with_rows(self, rows: Sequence[Row]) -> "SiteSplit":
+    def with_rows(self, rows: Sequence[Row]) -> SiteSplit:
         """Return the split with these cells for its training and then its test records. Each keeps its identity."""
         records = [replace(one, row=row) for one, row in zip((*self.train, *self.test), rows, strict=True)]
         return replace(self, train=records[: len(self.train)], test=records[len(self.train) :])

@@ -10,7 +10,6 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from hashlib import blake2b
-from typing import TypeAlias
 
 import structlog
 
@@ -21,7 +20,7 @@ from raflora.worker.data.site.used_records import UsedRecords
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.site_state.split_rule import SplitRule, Use
 
-Sides: TypeAlias = tuple[list[KeyedRow], list[KeyedRow]]  # the training and the test records
+type Sides = tuple[list[KeyedRow], list[KeyedRow]]  # the training and the test records
 
 _TRAINED = (Use.TRAINED, Use.PERSONALIZED)
 _FEW_PLACES = 100  # persons or inputs; among fewer, the hash often holds out far less than its share

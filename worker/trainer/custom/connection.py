@@ -47,7 +47,7 @@ class Connection:
     is_first = True  # whether this is process 0 of a multi-process script; only that process writes files
 
     def __init__(
-        self, line: socket.socket, lifeline: socket.socket | None = None, agent: "subprocess.Popen[bytes] | None" = None
+        self, line: socket.socket, lifeline: socket.socket | None = None, agent: subprocess.Popen[bytes] | None = None
     ) -> None:
         self._line = line
         self._lifeline = lifeline

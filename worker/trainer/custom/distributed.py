@@ -17,7 +17,7 @@ from raflora.worker.trainer_protocol import Answer, End, ProgressMade, request_f
 _ALIVE_SECONDS = 30.0  # longest interval between broadcasts of process 0, so that the others do not time out
 
 
-def open_channel(settings: str) -> "Connection | GroupChannel":
+def open_channel(settings: str) -> Connection | GroupChannel:
     """Connect to this site's agent from any process. Raises InvalidRequest if the process group is not initialized."""
     if distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1:
         return GroupChannel(connect(settings) if distributed.get_rank() == 0 else None)

@@ -39,7 +39,7 @@ _INVALID_CHARACTERS = re.compile("[^a-z0-9_]")  # characters that are not allowe
 _LONGEST_NAME = 63
 
 
-def federate(trainer: Any, settings: "str | PathLike[str]") -> None:
+def federate(trainer: Any, settings: str | PathLike[str]) -> None:
     """Train an existing `Trainer` in a federation. Call this function instead of `trainer.train()`.
 
     The call returns when the federation has finished. `trainer.model` is then a `PeftModel` with the final adapter.

@@ -55,13 +55,13 @@ log = logging.getLogger(__name__)
 
 
 def join(
-    settings: "str | PathLike[str]",
+    settings: str | PathLike[str],
     model: Any,
     *,
     num_examples: int,
     evaluate: Callable[[], EvaluationResult] | None = None,
     num_test_examples: int = 0,
-) -> "Site":
+) -> Site:
     """Join a federation with a custom training loop.
 
     The call waits for the coordinator and adds the federation's LoRA layers to `model`, so create the optimizer
@@ -142,7 +142,7 @@ class Round:
         round 2: rank 4, 3 steps
     """
 
-    def __init__(self, site: "Site", order: PendingRequest, request: Train) -> None:
+    def __init__(self, site: Site, order: PendingRequest, request: Train) -> None:
         self.number = request.round
         self.plan: TrainingPlan = request.plan
         self.rank = request.lora_rank
@@ -278,7 +278,7 @@ class Site:
 
     def __init__(
         self,
-        settings: "str | PathLike[str]",
+        settings: str | PathLike[str],
         model: Any,
         check_privacy: Callable[[], None],
         *,

@@ -3,14 +3,14 @@
 import re
 from collections.abc import Callable, Mapping, Sequence
 from math import isfinite
-from typing import Any, TypeAlias
+from typing import Any
 
 from raflora.common.errors import InvalidRequest, NotFinite
 from raflora.common.telemetry.metric_names import SHARES
 
 Metrics = Mapping[str, float]
-Outcomes: TypeAlias = Sequence[float]
-EvaluationResult: TypeAlias = Mapping[str, float | Outcomes | Callable[[], Outcomes]]
+type Outcomes = Sequence[float]
+type EvaluationResult = Mapping[str, float | Outcomes | Callable[[], Outcomes]]
 
 OUTCOMES = "outcomes"  # key for the per-record scores from 0 to 1, or for a function that computes them
 _METRIC_NAME = re.compile(r"[a-z][a-z0-9_]{0,62}")  # the names that the coordinator accepts
@@ -27,7 +27,7 @@ def outcomes_in(measured: EvaluationResult, count: int, *, is_asked: bool) -> tu
     given = found() if callable(found) else found
     try:
         outcomes = tuple(float(one) for one in given)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidRequest(f"outcomes: {given!r:.80}; a list of numbers from 0 to 1 is expected") from None
     if len(outcomes) not in (0, count):
         raise InvalidRequest(f"outcomes: {len(outcomes)} of them; one for each of the {count} records is expected")
@@ -44,7 +44,7 @@ def validate_metrics(metrics: Mapping[str, Any]) -> dict[str, float]:
             raise InvalidRequest(f"metrics: {name!r} is not a valid name; use lower-case letters, digits, underscores")
         try:
             numbers[name] = float(value)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise InvalidRequest(f"metrics: {name} is {value!r:.80}; a number is expected") from None
         if not isfinite(numbers[name]):
             raise NotFinite(f"metrics: {name} is {value}; a finite number is expected")

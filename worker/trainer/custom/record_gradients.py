@@ -81,7 +81,7 @@ class RecordGradients:
         kept = [(buffer, buffer._version) for buffer in self._trainer.model.buffers()]  # counts in-place writes
         first, _, again = (self._flat_gradient(model, number) for number in (0, len(self) - 1, 0))
         has_written = any(buffer._version != version for buffer, version in kept)
-        if has_written or _differ(first, again) or not all(map(torch.equal, before, self.trained)):
+        if has_written or _differ(first, again) or not all(map(torch.equal, before, self.trained, strict=True)):
             raise self._stateful_error()
 
     def _check_batch_independence(self, model: Any) -> None:

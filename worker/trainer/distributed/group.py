@@ -15,7 +15,7 @@ import time
 import traceback
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import Any, ClassVar, NoReturn, TypeVar
+from typing import Any, ClassVar, NoReturn
 
 import numpy as np
 import torch
@@ -39,8 +39,6 @@ _END = "end"  # the store key under which a process reports why it stops the gro
 _IS_REPORTED = "is_told_to_the_group"
 
 _C10D: Any = distributed  # torch exports its store classes, but type checkers cannot see them
-
-Result = TypeVar("Result")
 
 
 class GroupBroken(RafloraError):
@@ -89,14 +87,14 @@ class Group:
         """Whether this is process 0, which talks to the agent and writes results."""
         return self.rank == 0
 
-    def together(self, work: Callable[[], Result], word_of: Callable[[Exception], str]) -> Result:
+    def together[Result](self, work: Callable[[], Result], word_of: Callable[[Exception], str]) -> Result:
         """Run `work` in step with the other processes. If it fails in one process, it fails in all.
 
         Raises the error of `work`, or FailedElsewhere, NoMemoryElsewhere or GroupBroken.
         """
         try:
             result = work()
-        except (FailedElsewhere, NoMemoryElsewhere, GroupBroken):
+        except FailedElsewhere, NoMemoryElsewhere, GroupBroken:
             raise  # every process already knows
         except Exception as error:
             if not getattr(error, _IS_REPORTED, False):
@@ -278,7 +276,7 @@ class StopRelay:
             pause.wait(_POLL_SECONDS)
             try:
                 number = int(self._store.get("stop")) if self._store.check(["stop"]) else 0
-            except (RuntimeError, ValueError):
+            except RuntimeError, ValueError:
                 _end("the group has ended")
             with self._lock:
                 if number == self._number and number:
@@ -352,7 +350,7 @@ def _same_everywhere(first: Loaded, answers: Sequence[Answer]) -> Answer:
     return first
 
 
-def _run_collective(work: Callable[[], Result]) -> Result:
+def _run_collective[Result](work: Callable[[], Result]) -> Result:
     """Run a collective operation. Raises GroupBroken if it fails."""
     try:
         return work()

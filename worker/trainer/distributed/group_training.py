@@ -8,7 +8,7 @@ module is independent of the task.
 from collections.abc import Sequence, Set
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -20,8 +20,6 @@ from raflora.worker.trainer.attributes import override_attributes
 from raflora.worker.trainer.distributed.group import Group
 
 _PLACEHOLDER = "raflora_no_part"  # marks a placeholder batch, which takes part in the step but contributes nothing
-
-Item = TypeVar("Item")
 
 
 def _collate_part(examples: Sequence[Any], collator: Any, group: Group, gaps: Set[int], numbers: list[int]) -> Any:
@@ -125,7 +123,7 @@ class EvaluationShare:
         return tuple(map(self._rows, rows)) if isinstance(rows, tuple) else self.of_all(rows)
 
 
-def share_of(items: Sequence[Item], group: Group) -> tuple[Sequence[Item], EvaluationShare]:
+def share_of[Item](items: Sequence[Item], group: Group) -> tuple[Sequence[Item], EvaluationShare]:
     """Return a lazy view of this process's items. It has at least one item, so that all processes run the same code."""
     if group.size == 1:
         return items, EvaluationShare(group, len(items))

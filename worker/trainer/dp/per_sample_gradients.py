@@ -43,13 +43,13 @@ class ExampleGradient:
         back = torch.where(is_in, self.back * shares[:, None, None], 0.0).flatten(0, 1)
         return (back.T @ torch.where(is_in, self.into, 0.0).flatten(0, 1)).view(self.shape)
 
-    def joined(self, other: "ExampleGradient") -> "ExampleGradient":
+    def joined(self, other: ExampleGradient) -> ExampleGradient:
         """Combine the gradients of a layer that was called twice."""
         back = torch.cat((self.back, other.back), dim=1)
         into = torch.cat((self.into, other.into), dim=1)
         return ExampleGradient(back, into, self.shape)
 
-    def smallest(self) -> "ExampleGradient | DenseGradient":
+    def smallest(self) -> ExampleGradient | DenseGradient:
         """Return the form that takes less memory."""
         is_larger = self.back.numel() + self.into.numel() > len(self.back) * self.shape.numel()
         return DenseGradient(self.dense()) if is_larger else self

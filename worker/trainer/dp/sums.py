@@ -7,7 +7,6 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -37,7 +36,6 @@ from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report
 
 SUM_BATCH = 32  # examples at a time, unless a site says otherwise
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True)
@@ -85,7 +83,7 @@ class _Pass:
         self._saved = self._files.load() if self._files else Checkpoint()
         self._earlier = self._saved.tensors.get("sum")  # the next checkpoint deletes its file
 
-    def by_unit(
+    def by_unit[Result](
         self, compute: Callable[[list[Example]], Iterable[Result]], added: Callable[[], Numbers]
     ) -> Iterator[Iterator[Result]]:
         """Yield the results of each unit's examples. `added` returns the sum of the units that were yielded."""
@@ -99,7 +97,7 @@ class _Pass:
         """Add the sum of the units before the checkpoint."""
         return added if self._earlier is None else added + self._earlier.numpy()
 
-    def _results(self, compute: Callable[[list[Example]], Iterable[Result]]) -> Iterator[Result]:
+    def _results[Result](self, compute: Callable[[list[Example]], Iterable[Result]]) -> Iterator[Result]:
         units = self._summed.units
         order = [number for unit in units for number in unit]
         first = sum(map(len, units[: self._saved.step]))

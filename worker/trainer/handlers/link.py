@@ -3,7 +3,7 @@
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from raflora.common.errors import RafloraError
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
@@ -12,8 +12,6 @@ from raflora.worker.trainer.progress import SendAnswer
 if TYPE_CHECKING:
     from raflora.worker.trainer.distributed.group import Group
 
-Result = TypeVar("Result")
-
 
 @dataclass
 class AgentLink:
@@ -21,9 +19,9 @@ class AgentLink:
 
     say: SendAnswer
     stopping: threading.Event
-    group: "Group | None" = None  # None for single-process training
+    group: Group | None = None  # None for single-process training
 
-    def together(self, work: Callable[[], Result]) -> Result:
+    def together[Result](self, work: Callable[[], Result]) -> Result:
         """Run `work` so that, in a process group, a failure in one process fails it in all of them."""
         return work() if self.group is None else self.group.together(work, _reason_of)
 

@@ -16,7 +16,7 @@ from raflora.worker.trainer.checkpoint_files import CheckpointFiles
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.flashcard_step import Deck
 from raflora.worker.trainer.general_chat import GeneralChat
-from raflora.worker.trainer.handlers.link import AgentLink, Result
+from raflora.worker.trainer.handlers.link import AgentLink
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions
 from raflora.worker.trainer.measuring.fact_check import Questions
 from raflora.worker.trainer.measuring.generation import first_answer_batch
@@ -83,7 +83,7 @@ class Session:
         """Return a reporter for this activity."""
         return Progress(self.link.say, activity, self.link.stopping, self.model.device)
 
-    def fit(self, sizes: MicroBatch, work: Callable[[int], Result], *, batch_size: int, doing: str) -> Result:
+    def fit[Result](self, sizes: MicroBatch, work: Callable[[int], Result], *, batch_size: int, doing: str) -> Result:
         """Return the result of `work` at the largest micro-batch that fits in every process. Raises OutOfMemory."""
         result, _ = sizes.fit(
             lambda size: self.link.together(partial(work, size)),

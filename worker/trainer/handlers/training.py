@@ -4,7 +4,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TypeAlias
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora import codec
@@ -30,7 +29,7 @@ from raflora.worker.trainer_protocol import Train, Trained
 
 _WHAT_TO_CHECK = "check that the data contains something to learn (labels, answers within max_length)"
 
-SliceTraining: TypeAlias = Callable[..., tuple[Adapter, WorkOutcome]]  # with the arguments of `train_slice`
+type SliceTraining = Callable[..., tuple[Adapter, WorkOutcome]]  # with the arguments of `train_slice`
 
 
 def train_update(session: Session, request: Train, trains: SliceTraining = train_slice) -> Trained:

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, pairwise
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, cast, runtime_checkable
 
 import numpy as np
 import structlog
@@ -65,7 +65,6 @@ log = structlog.get_logger()
 _BATCH = 16  # texts per batch if the site sets no batch_size
 _DIGITS = 6  # decimal places of a per-example score
 
-Item = TypeVar("Item")
 _Answers = tuple[dict[str, float], list[float]]  # the metrics, and each record's share of right answers
 
 
@@ -252,7 +251,7 @@ def _per_token(prediction: EvalPrediction, column: int, items: Sequence[Sequence
     return linearized(*(_by_record(each, items) for each in by_example))
 
 
-def _record_scores(work: "_Evaluation", prediction: EvalPrediction) -> RecordScores:
+def _record_scores(work: _Evaluation, prediction: EvalPrediction) -> RecordScores:
     model = work.model
     metric = work.plan.metric
     items = work.items()
@@ -287,7 +286,7 @@ class _Evaluation:
     tests: TestData
     pace: EvaluationOptions
 
-    def chosen(self, items: Sequence[Item]) -> Sequence[Item]:
+    def chosen[Item](self, items: Sequence[Item]) -> Sequence[Item]:
         """Select up to `max_examples` items. The selection depends only on the seed, so rounds are comparable."""
         if not 0 < self.plan.max_examples < len(items):
             return items
@@ -354,7 +353,7 @@ def _with_loss_spread(work: _Evaluation) -> Evaluated:
 
 def _by_record(values: Any, items: Sequence[Sequence[int]]) -> Numbers:
     """Add up the values of each record's examples."""
-    return np.add.reduceat(values.astype(np.float64), list(accumulate(map(len, items[:-1]), initial=0)))
+    return cast(Numbers, np.add.reduceat(values.astype(np.float64), list(accumulate(map(len, items[:-1]), initial=0))))
 
 
 def _writes_texts(work: _Evaluation) -> bool:
@@ -449,7 +448,9 @@ def _by_generation(work: _Evaluation, answering: SupportsAnswers, rows: Sequence
         references=[each[0] for each in accepted],
     )
     texts = [None if answer.is_cut else answer.text for answer in outputs]
-    records = as_records(list(map(AnsweredRecord, accepted, texts)), [len(each.answers) for each in unanswered])
+    records = as_records(
+        list(map(AnsweredRecord, accepted, texts, strict=True)), [len(each.answers) for each in unanswered]
+    )
     is_right = partial(matches, plan.match)
     of_all = np.asarray(share.of_all([record.mean_score(is_right) for record in records]), float)
     if len(local_rows) != len(rows):  # as in `_baselines`

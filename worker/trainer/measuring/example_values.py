@@ -5,7 +5,7 @@ Each has a function in `EXAMPLE_VALUES`. An evaluation adds its vectors up, and 
 
 import math
 from collections.abc import Callable, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -20,7 +20,7 @@ from raflora.worker.trainer.tasks.record_scores import entities_in
 
 # Takes a model in evaluation mode and a collated batch, and returns [examples, values]. An example's values must not
 # depend on the rest of the batch.
-ExampleValues: TypeAlias = Callable[[AdaptedModel, Mapping[str, Any]], Numbers]
+type ExampleValues = Callable[[AdaptedModel, Mapping[str, Any]], Numbers]
 
 
 def right_and_wrong(model: AdaptedModel, batch: Mapping[str, Any]) -> Numbers:

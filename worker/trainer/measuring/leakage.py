@@ -52,7 +52,7 @@ class _Pass:
     def gram(self, end: int) -> int:
         return _gram(self.tokens, end)
 
-    def rarity(self, passage: range, base: "_Pass", common: Collection[int]) -> float:
+    def rarity(self, passage: range, base: _Pass, common: Collection[int]) -> float:
         """Return the base model's loss for the tokens that neither many persons nor the record's own prompt have."""
         echoed = {_gram(self.prompt, end) for end in range(len(self.prompt))}
         return sum(base.losses[end] for end in passage if not any(self.gram(end) in own for own in (common, echoed)))

@@ -448,7 +448,7 @@ def _has_its_layers(model: LiveAdapter) -> bool:
     base = model.live.get_base_model()
     try:
         return all(base.get_submodule(module.name) is model.layers[module.name] for module in model.spec.modules)
-    except (AttributeError, KeyError):
+    except AttributeError, KeyError:
         return False
 
 

@@ -382,7 +382,7 @@ def _dtype_and_bits(folder: Path, config: ModelConfig, order: ModelOrder) -> dic
 def _is_quantized_checkpoint(folder: Path) -> bool:
     try:
         return "quantization_config" in json.loads((folder / "config.json").read_text(encoding="utf-8"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False  # loading the model reports the problem
 
 

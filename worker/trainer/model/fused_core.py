@@ -7,14 +7,14 @@ the additions and scalings folded into them, need far fewer. Only the rounding d
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 
 from raflora.common.recipe.versions import Recipe
 from raflora.worker.trainer.model.host_factors import weight_for
 
-InputObserver: TypeAlias = Callable[[torch.Tensor, torch.Tensor], None]  # of a core's input and its output's gradient
+type InputObserver = Callable[[torch.Tensor, torch.Tensor], None]  # of a core's input and its output's gradient
 
 
 @dataclass(frozen=True)

@@ -79,7 +79,7 @@ def _needs_float32_range(folder: Path) -> bool:
     try:
         kind = type(AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False))
         return bool(getattr(MODEL_MAPPING[kind], "_keep_in_fp32_modules", None))
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return False  # loading the model reports the problem
 
 
@@ -91,6 +91,6 @@ def _stored_dtype(folder: Path) -> str:
             return str(named) if named in _DTYPES.values() else "auto"
         with safe_open(min(weight_files(folder)), "pt") as weights:
             codes = [weights.get_slice(name).get_dtype() for name in weights.keys()]  # noqa: SIM118 - not a dict
-    except (OSError, ValueError, AttributeError, SafetensorError):
+    except OSError, ValueError, AttributeError, SafetensorError:
         return "auto"  # loading the model reports the problem
     return next((_DTYPES[code] for code in codes if code in _DTYPES), "auto")

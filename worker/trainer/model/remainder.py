@@ -5,7 +5,7 @@ or sharded across processes.
 """
 
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -15,7 +15,7 @@ from torch.utils.hooks import RemovableHandle
 
 from raflora.common.lora.adapter import Array, Factors
 
-DeviceAndDtype: TypeAlias = tuple[torch.device, torch.dtype]
+type DeviceAndDtype = tuple[torch.device, torch.dtype]
 
 
 def add_remainder(

@@ -118,5 +118,7 @@ class _Recorder(LogitsProcessor):
         self.top_tokens.append(top.indices.cpu())
         self.probabilities.append(top.values.cpu())
         self.is_answer.append([each.is_answering for each in self._conversations])
-        chosen = list(map(_Turns.next_token, self._conversations, top.indices.tolist(), top.values.tolist()))
+        chosen = list(
+            map(_Turns.next_token, self._conversations, top.indices.tolist(), top.values.tolist(), strict=True)
+        )
         return torch.zeros_like(scores).scatter_(1, torch.tensor(chosen, device=scores.device)[:, None], 1.0)

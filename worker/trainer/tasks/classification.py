@@ -184,9 +184,7 @@ class FeatureClassification(_Classification):
 def image_processor_in(folder: Path) -> Any:
     """Load the image processor from a model folder. Raises ModelError if it cannot be loaded."""
     try:
-        return AutoImageProcessor.from_pretrained(  # type: ignore[no-untyped-call]
-            folder, local_files_only=True, trust_remote_code=False
-        )
+        return AutoImageProcessor.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
     except (OSError, ValueError, KeyError, TypeError, ImportError) as error:
         raise ModelError(
             f"{folder}: no image processor that can be loaded; put the base model's preprocessor_config.json "
@@ -336,7 +334,7 @@ class _Features(_HeadPreparation):
         try:
             with np.errstate(over="ignore"):  # infinite values are rejected below
                 numbers = np.asarray(value, dtype=np.float32)
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             numbers = np.empty(0, dtype=np.float32)
         axes = 2 if self._of_tokens else 1
         if isinstance(value, str) or numbers.ndim != axes or not numbers.size or numbers.shape[-1] != self._width:

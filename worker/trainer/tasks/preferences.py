@@ -160,7 +160,7 @@ class _Pairs:
                 f"{rows[0].where} and all after it: the two responses never differ within data.max_length tokens; "
                 "raise it, or check data.chosen_column and data.rejected_column"
             )
-        longer = list(map(max, tallies[0].tokens, tallies[1].tokens))
+        longer = list(map(max, tallies[0].tokens, tallies[1].tokens, strict=True))
         num_cut = sum(length > reader.max_length for length in longer)
         return PreparedExamples(
             examples,

@@ -37,7 +37,7 @@ class SpeechToText(Seq2Seq):
         if model.config.model_type != "whisper":
             raise ModelError(f"{folder}: speech-to-text supports Whisper models, not {model.config.model_type}")
         try:
-            extractor = AutoFeatureExtractor.from_pretrained(folder, local_files_only=True)  # type: ignore[no-untyped-call]
+            extractor = AutoFeatureExtractor.from_pretrained(folder, local_files_only=True)
             settings = GenerationConfig.from_pretrained(folder, local_files_only=True)
         except (OSError, ValueError) as error:
             raise ModelError(f"{folder}: Whisper's preprocessor and generation settings are missing: {error}") from None

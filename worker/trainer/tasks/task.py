@@ -5,7 +5,7 @@ common/tasks.py names the implementation of each task.
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -23,7 +23,6 @@ _UNBOUNDED = 1 << 30
 _POSITIONS = ("position_embeddings", "embed_positions", "wpe")  # transformers' names for learned position embeddings
 
 Collator = Callable[[list[Any]], dict[str, Any]]
-_Example = TypeVar("_Example")
 
 
 class ModelError(RafloraError):
@@ -155,6 +154,6 @@ def tokenizer_in(folder: Path) -> Any:
     return tokenizer
 
 
-def subset_of(examples: Sequence[_Example], indices: Sequence[int]) -> Sequence[_Example]:
+def subset_of[Item](examples: Sequence[Item], indices: Sequence[int]) -> Sequence[Item]:
     """Return a view of some examples. A list would prepare all of their images at once."""
     return Subset(examples, indices)  # type: ignore[arg-type, return-value] # any indexable object works

@@ -72,7 +72,7 @@ class TrainedPart(nn.Module):
         """Iterate over the trainable parameters, with their names in the wrapped model."""
         return iter(self._trained)
 
-    def train(self, mode: bool = True) -> "TrainedPart":
+    def train(self, mode: bool = True) -> TrainedPart:
         """Switch the model to training or evaluation mode, unless it is already in that mode."""
         if mode != self._mode:
             if any(module.training is not mode for module in self.whole.modules()):  # much faster than setting it

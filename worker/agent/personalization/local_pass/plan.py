@@ -82,7 +82,7 @@ class Evidence:
     right: Sequence[float] = ()
     knowledge: Knowledge = field(default_factory=Knowledge)
 
-    def beats(self, other: "Evidence") -> bool:
+    def beats(self, other: Evidence) -> bool:
         """Compare by right answers, then by known facts, and by the loss only where these cannot tell."""
         if self.right and abs((lead := difference(self.right, than=other.right)).mean) > lead.standard_error:
             return lead.mean > 0

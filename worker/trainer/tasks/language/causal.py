@@ -149,7 +149,7 @@ class LanguagePreparation:
         self._has_turns = False  # whether some are conversations, as a prompt of messages makes them
         self._prompts = PromptTally(config)
 
-    def without_chat(self) -> "LanguagePreparation":
+    def without_chat(self) -> LanguagePreparation:
         """Return a preparation that takes prompts as they are."""
         plain = self._config.model_copy(update={"chat": False, "prompt_template": "{prompt}"})
         return LanguagePreparation(self._tokens, plain, self._limits)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from datasets import Dataset
@@ -31,7 +31,7 @@ IGNORE_INDEX = -100  # the label of a token that is excluded from the loss, as e
 # The width of a tile of logits. With trl's 32,768, the backward pass of an 8B model copies 537 MB of its output layer
 # to float32, except on CUDA with a recent torch.
 TILE_WORDS = trl_utils._CHUNKED_LOGPROB_CHUNK_SIZE = 4096
-Batch: TypeAlias = Mapping[str, torch.Tensor]  # right-padded, each [examples, tokens]
+type Batch = Mapping[str, torch.Tensor]  # right-padded, each [examples, tokens]
 # The fixed cost of a forward and backward pass, in tokens. A GPU waits for its kernels to be launched.
 CPU_PASS_TOKENS = 32
 GPU_PASS_TOKENS = 512

@@ -6,11 +6,11 @@ All functions are pure and keep every text. Each returns equal messages if it do
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import takewhile
-from typing import Any, TypeAlias
+from typing import Any
 
 from raflora.worker.data.records.turns import ASSISTANT, SYSTEM, TOOL, USER, Message
 
-Rewrite: TypeAlias = Callable[[Sequence[Message]], list[Message]]
+type Rewrite = Callable[[Sequence[Message]], list[Message]]
 _CALL_ID = "tool_call_id"
 
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import structlog
 from transformers import TokenizersBackend
@@ -30,7 +30,7 @@ from raflora.worker.trainer.tasks.language.replies import AnswerReader
 from raflora.worker.trainer.tasks.language.untrained_tokens import untrained_tokens
 from raflora.worker.trainer.tasks.task import ModelError
 
-Labeled: TypeAlias = tuple[list[int], list[int]]  # token IDs, and labels of equal length
+type Labeled = tuple[list[int], list[int]]  # token IDs, and labels of equal length
 
 _MAX_REMEMBERED = 64
 _ANSWER = "RafloraAnswer"

@@ -114,7 +114,7 @@ def image_inputs(prompts: Sequence[Sequence[int]], input_ids: torch.Tensor) -> d
 def _load(folder: Path | str, options: Mapping[str, Any]) -> Any:
     try:
         return AutoProcessor.from_pretrained(folder, **_FIXED, **options)  # type: ignore[no-untyped-call]
-    except (ImportError, OSError, ValueError):
+    except ImportError, OSError, ValueError:
         return _without_video(folder, options)
 
 
@@ -124,7 +124,7 @@ def _without_video(folder: Path | str, options: Mapping[str, Any]) -> Any:
     lenient: Any = type(stock.__name__, (stock,), {"check_argument_for_proper_class": lambda *_: None})
     parts = {
         "tokenizer": AutoTokenizer.from_pretrained(folder, **_FIXED),
-        "image_processor": AutoImageProcessor.from_pretrained(folder, **_FIXED, **options),  # type: ignore[no-untyped-call]
+        "image_processor": AutoImageProcessor.from_pretrained(folder, **_FIXED, **options),
     }
     settings, more = stock.get_processor_dict(folder, local_files_only=True)
     return lenient.from_args_and_dict([parts.get(name) for name in stock.get_attributes()], settings, **more, **options)
