@@ -102,8 +102,8 @@ def _synthetic_example(model: AdaptedModel, preparation: Any, words: Sequence[st
         return {**tokens, "labels": [0] * len(tokens["input_ids"])}
     if spec.has_head:
         return {**preparation.inputs(row), "labels": 0 if spec.target is Target.CLASS else [1.0] * len(model.labels)}
-    example: Mapping[str, Any] = preparation.example(row)
-    return example
+    labeled: Mapping[str, Any] = preparation.example(row)
+    return labeled
 
 
 def _words_of(model: AdaptedModel) -> list[str]:
