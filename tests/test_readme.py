@@ -97,7 +97,15 @@ def learned_rows():
         return [spread(each) if each else "-" for each in (shown, written, right)]
 
     keys = [(240, "default secure"), (120, "default secure"), (120, "pooled 1e-3 60")]
-    return [cells([row for row in rows_in("facts.jsonl") if (row["facts"], row["arm"]) == key]) for key in keys]
+    lists = [cells([row for row in rows_in("facts.jsonl") if (row["facts"], row["arm"]) == key]) for key in keys]
+    return [*lists, desk_cells()]
+
+
+def desk_cells():
+    (desks,) = (row["sites"].values() for row in rows_in("facts.jsonl") if row["source"] == "desks")
+    known, facts = zip(*(map(int, re.findall(r"\d+", desk["shown"])) for desk in desks), strict=True)
+    right = fmean(share for desk in desks for share in desk["right"].values())
+    return [f"{100 * sum(known) / sum(facts):.0f}", "-", f"{100 * right:.0f}"]
 
 
 def request_rows():

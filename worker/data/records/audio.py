@@ -4,7 +4,8 @@ import io
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from hashlib import blake2b, file_digest
-from typing import Any, BinaryIO
+from io import BufferedIOBase
+from typing import Any, BinaryIO, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -42,7 +43,7 @@ def read_audio(row: Row, column: str, rate: int) -> NDArray[np.float32]:
 def audio_fingerprint(row: Row, column: str) -> bytes:
     """Return a digest of the recording's bytes. Raises DataError."""
     with _content(row, column) as file:
-        return file_digest(file, lambda: blake2b(digest_size=16)).digest()
+        return file_digest(cast(BufferedIOBase, file), lambda: blake2b(digest_size=16)).digest()
 
 
 @contextmanager

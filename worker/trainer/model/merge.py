@@ -117,7 +117,7 @@ def _write_merged(order: MergeRequest, folder: Path, into: Path) -> _SavedModel:
     _check_untied(base, folder, order)
     try:
         # By default PEFT loads the factors onto a GPU if there is one, which may be full or in use by someone else.
-        live = PeftModel.from_pretrained(base, str(order.adapter), torch_device="cpu")
+        live = PeftModel.from_pretrained(base, str(order.adapter), torch_device="cpu", strict_adapter_check="ignore")
     except (RuntimeError, ValueError, KeyError) as error:
         raise AdapterMismatch(f"{order.adapter}: PEFT cannot apply it to {order.model.path}: {error}") from None
     check_taken(live, order.adapter)
@@ -188,7 +188,7 @@ def _check_untied(base: Any, folder: Path, order: MergeRequest) -> None:
 
 
 def check_taken(live: PeftModel, adapter: Path) -> None:
-    """Verify that PEFT adapted exactly the expected layers. It skips unknown ones, which would give a partial merge."""
+    """Verify that PEFT adapted exactly the expected layers. Its own check lists every tensor of a partial adapter."""
     expected, _ = read_peft_folder(adapter)
     base = live.get_base_model()
     adapted = {name for name, module in base.named_modules() if hasattr(module, "lora_A")}
