@@ -79,7 +79,7 @@ def load(
     max_new_tokens: int | None = None,
     data: Mapping[str, Any] | None = None,
     offline: bool = False,
-) -> Predictor:
+) -> "Predictor":  # noqa: UP037 - inspect.signature would evaluate a name that only type checkers import
     """Load an exported model for predictions, with the preprocessing and the label names of its training.
 
     Args:

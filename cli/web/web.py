@@ -1,5 +1,6 @@
 """`raflora web`: validates the flags, then replaces itself with the dashboard's small server process."""
 
+import ctypes
 import json
 import os
 import socket
@@ -124,6 +125,6 @@ def _issued_by(folder: Path, host: str) -> str:
     pem = IssuedCertificates(
         open_authority(folder).issuer.authority, [n for n in names if n], CERTIFICATE_DAYS * DAY_SECONDS
     )()
-    descriptor = os.memfd_create("page", 0)
+    descriptor = ctypes.CDLL(None).memfd_create(b"page", 0)  # uv's and conda's Pythons lack os.memfd_create
     os.write(descriptor, (pem.certificate or b"") + (pem.key or b""))
     return f"/proc/self/fd/{descriptor}"

@@ -24,7 +24,7 @@ from raflora.common.settings import read_at_import, replace_environment
 from raflora.common.system import fork_client
 from raflora.common.system.fork_client import FORKED, LENGTH_BYTES, READY, STATUS_BYTES
 from raflora.common.system.memory import freeze_imports
-from raflora.common.system.processes import signal_all
+from raflora.common.system.processes import open_pidfd, signal_all
 
 REQUEST_SECONDS = 60.0  # timeout for a client to send its request after READY; only a suspended process takes long
 _PR_SET_PDEATHSIG = 1
@@ -46,8 +46,6 @@ def serve(listener: socket.socket, imported_with: Mapping[str, str]) -> None:
     `imported_with` is the result of `read_at_import` before the imports. A client whose environment differs in these
     variables gets no child. The server itself never returns: it exits with all its children when standard input closes.
     """
-    if not hasattr(os, "pidfd_open"):  # conda's builds lack it
-        sys.exit("this Python has no os.pidfd_open, so each process starts without the fork server")
     freeze_imports()  # otherwise garbage collection in the children would copy the shared pages
     if not _is_fit_to_fork():
         sys.exit("a library started threads on import, and they would not survive a fork")
@@ -123,7 +121,7 @@ class _ForkServer:
                 traceback.print_exc()
                 os._exit(1)  # otherwise the child would continue as a second fork server
             return True
-        child = self._children[pid] = _Child(pid, os.pidfd_open(pid), connection)
+        child = self._children[pid] = _Child(pid, open_pidfd(pid), connection)
         self._selector.register(child.ended, selectors.EVENT_READ, pid)
         self._selector.register(connection, selectors.EVENT_READ, pid)
         with suppress(OSError):  # the selector detects a dead client later

@@ -5,6 +5,7 @@ SIGTERM handler, so this module dispatches the signal to every component that ne
 """
 
 import asyncio
+import ctypes
 import os
 import resource
 import signal
@@ -13,6 +14,7 @@ from contextlib import contextmanager, suppress
 
 RESERVE = 128  # descriptors for the journal, blobs, registry, helper processes and logs; peers cannot use them up
 MAX_CONNECTIONS = 10_000  # applies however many descriptors are available, because each connection also costs memory
+_SYS_PIDFD_OPEN = 434  # on x86 and Arm
 
 _to_end: list[Callable[[], object]] = []  # the callbacks to run on SIGTERM
 
@@ -21,6 +23,14 @@ def signal_all(leader: int, kind: signal.Signals = signal.SIGKILL) -> None:
     """Send a signal to the child with pid `leader` and all its descendants. They may have exited already."""
     with suppress(ProcessLookupError):
         os.killpg(leader, kind)
+
+
+def open_pidfd(pid: int) -> int:
+    """Return a descriptor that is readable once the process has exited. uv's and conda's Pythons lack os.pidfd_open."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 def describe_exit(status: int) -> str:

@@ -20,6 +20,8 @@ from typing import Any
 
 from faults.roles import ROLES, Order
 
+from raflora.common.system.processes import open_pidfd
+
 _IMPORTED_LATE = ("sqlalchemy.dialects.sqlite", "cryptography.hazmat.backends.openssl")  # otherwise by every child
 
 
@@ -59,15 +61,15 @@ class _Nursery:
 
     def obey(self, order: dict[str, Any]) -> None:
         if "signal" in order:
-            for fd, (key, _) in self._children.items():
+            for key, pid in self._children.values():  # a pid is not reused before it is reaped
                 if key == order["key"]:
-                    signal.pidfd_send_signal(fd, order["signal"])
+                    os.kill(pid, order["signal"])
             return
         pid = os.fork()
         if pid == 0:
             self._forget()
             _live(Order(**order))
-        fd = os.pidfd_open(pid)
+        fd = open_pidfd(pid)
         self._children[fd] = (order["key"], pid)
         self._selector.register(fd, selectors.EVENT_READ)
 
@@ -81,8 +83,8 @@ class _Nursery:
                 _say({"what": "ended", "key": key, "status": os.waitstatus_to_exitcode(status)})
 
     def kill_all(self) -> None:
-        for fd, (_, pid) in self._children.items():
-            signal.pidfd_send_signal(fd, signal.SIGKILL)
+        for _, pid in self._children.values():
+            os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
 
     def _forget(self) -> None:

@@ -87,13 +87,19 @@ async def joined(run, name, settings=()):
     return settings_of(WorkerConfig, file)
 
 
+async def removal_is_logged(syslog):
+    while b"RemoveSite" not in (event := await asyncio.get_running_loop().sock_recv(syslog, 4096)):
+        assert re.match(rb"<(38>1 .* - - - (action \{|enrolled worker)|36>1 .* - - - denied)", event)
+
+
 @pytest.mark.parametrize(
     "flags", [pytest.param((), marks=pytest.mark.nightly), ("--secure-aggregation",)], ids=["clear", "secure"]
 )
 async def test_an_overfitted_model_is_flagged_and_a_site_withdraws(flags, run):
     with closing(socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as syslog:
         syslog.bind(("127.0.0.1", 0))
-        syslog.settimeout(60)
+        syslog.setblocking(False)
+        listening = asyncio.create_task(removal_is_logged(syslog))  # from the start, since a full buffer drops events
         config = await founded(run, flags, [f'syslog="127.0.0.1:{syslog.getsockname()[1]}"'])
         async with serving(config):
             sites = [await joined(run, name, ["policy.may_send_leakage=false"] * (name == "d")) for name in "abcd"]
@@ -104,8 +110,7 @@ async def test_an_overfitted_model_is_flagged_and_a_site_withdraws(flags, run):
             await leakage_is_found(run)
             await logs_are_verified(run)
             await site_a_withdraws(run, config, sites, is_secure=bool(flags))
-            while b"RemoveSite" not in (event := await asyncio.to_thread(syslog.recv, 4096)):
-                assert re.match(rb"<(38>1 .* - - - (action \{|enrolled worker)|36>1 .* - - - denied)", event)
+            await asyncio.wait_for(listening, 60)
     actions = json.loads(await run("access", "log", "--folder", "fed", *JSON))["actions"]
     people = {action["action"].split()[0]: action["person"].split()[0] for action in actions}
     assert people == {"site": "user"} | dict.fromkeys(people.keys() - {"site"}, "operator")
