@@ -153,7 +153,7 @@ def _zero_model(folder: Path, shape: str, given: argparse.Namespace) -> AdaptedM
             setattr(module, name, torch.nn.Parameter(zeros) if isinstance(tensor, torch.nn.Parameter) else zeros)
     base.config.use_cache = False
     if given.gradient_checkpointing:
-        base.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
+        base.activation_checkpointing_enable({"use_reentrant": False})
     live = put_lora(base, [name for name, _ in base.named_modules() if name.endswith("_proj")], (), RANK, "one")
     spec = spec_of(live, (), "one")
     return AdaptedModel(

@@ -135,7 +135,7 @@ def _trl_steps(bench: DryRunSetup, plan: TrainingPlan, tick: Tick) -> None:
         record = {"input_ids": ids}
         more["data_collator"] = lambda records: bench.collator([bench.example] * len(records))
     with tempfile.TemporaryDirectory() as folder:
-        settings: Any = {"use_cpu": bench.model.device.type == "cpu", "bf16": False, "gradient_checkpointing": None}
+        settings: Any = {"use_cpu": bench.model.device.type == "cpu", "bf16": False, "activation_checkpointing": False}
         settings |= {"max_steps": plan.local_steps, "per_device_train_batch_size": plan.batch_size}
         settings |= {"save_strategy": "no", "report_to": "none", "disable_tqdm": True, "logging_strategy": "no"}
         trainer = Bare(

@@ -45,7 +45,7 @@ def stock_trainer(model: Path, chats: Path, peft_config: Any = None, **settings:
             return
 
     scratch = str(chats.with_suffix(".trl"))
-    settings |= {"use_cpu": True, "bf16": False, "gradient_checkpointing": None, "disable_tqdm": True}
+    settings |= {"use_cpu": True, "bf16": False, "activation_checkpointing": False, "disable_tqdm": True}
     settings |= {"save_strategy": "no", "report_to": "none", "logging_strategy": "no"}
     records = load_dataset("json", data_files=str(chats), split="train", cache_dir=scratch)
     return Silent(str(model), SFTConfig(scratch, **settings), train_dataset=records, peft_config=peft_config)

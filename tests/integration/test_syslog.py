@@ -50,7 +50,7 @@ def syslog(request: pytest.FixtureRequest) -> Iterator[Syslog]:
 @asynccontextmanager
 async def forwarding(folder: Path, syslog: Syslog) -> AsyncIterator[None]:
     task = asyncio.create_task(ActionLog(config_of(folder, syslog=syslog.setting, state_dir=str(folder))).forward())
-    await asyncio.to_thread(int)  # lets the task start
+    await asyncio.sleep(0)  # lets the task start
     try:
         yield
     finally:

@@ -105,6 +105,8 @@ def strangers(calls: Sequence[str], own: Sequence[Path]) -> list[str]:
 NAMES = '{sa_family=AF_UNIX, sun_path="/var/run/nscd/socket"}'
 # urllib3, a transitive dependency, detects IPv6 support by binding a free loopback port.
 HAS_IPV6 = re.compile(r'\bbind\(\d+, \{sa_family=AF_INET6, sin6_port=htons\(0\).*"::1"')
+# On import, torch's CUDA build looks for a library with ctypes.
+LISTS_LIBRARIES = 'execve("/sbin/ldconfig", ["/sbin/ldconfig", "-p"]'
 
 
 @pytest.mark.search
@@ -128,7 +130,8 @@ async def test_a_task_connects_to_nobody_executes_nothing_and_writes_in_its_own_
         assert not site.hostile.has_heard(CANARY)
         assert not site.hostile.has_heard(str(tmp_path))
         calls = trace.read_text(errors="replace").splitlines()
-        assert [line for line in calls if re.search(r"\bexecve(at)?\(", line)][1:] == []
+        executed = [line for line in calls if re.search(r"\bexecve(at)?\(", line)]
+        assert [line for line in executed[1:] if LISTS_LIBRARIES not in line] == []
         spoken = [line for line in calls if re.search(r"\b(connect|sendto|bind)\(", line)]
         assert [line for line in spoken if NAMES not in line and not HAS_IPV6.search(line)] == []
         assert strangers(calls, (site.state_dir, tmp_path / "tmp")) == []

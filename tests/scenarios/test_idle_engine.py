@@ -3,7 +3,7 @@
 import asyncio
 import selectors
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -16,7 +16,6 @@ from raflora.coordinator.engine import Engine, FederationClock
 from raflora.coordinator.federation.requests import Initialize, Request
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.step import Transition, step
-from raflora.coordinator.stores.entry import Entry
 
 HOURS_SECONDS = 3 * 3600.0
 LONGEST_NAP_SECONDS = 5.0
@@ -39,15 +38,23 @@ class VirtualSelector(selectors.DefaultSelector):  # type: ignore[misc, valid-ty
         return ready
 
 
-class BusyJournal(MemoryJournal):
-    """A journal that reports when an append is in progress."""
+class VirtualLoop(asyncio.SelectorEventLoop):
+    """An event loop whose clock stands still until the results of its threads have arrived."""
 
-    is_busy = False
+    def __init__(self) -> None:
+        self.selector = VirtualSelector()
+        self.working: set[asyncio.Future[Any]] = set()
+        self.selector.is_working = lambda: bool(self.working)
+        super().__init__(self.selector)
 
-    def append(self, federation: str, entries: Sequence[Entry]) -> None:
-        self.is_busy = True
-        super().append(federation, entries)
-        self.is_busy = False
+    def time(self) -> float:
+        return self.selector.now
+
+    def run_in_executor(self, *arguments: Any) -> asyncio.Future[Any]:
+        future = super().run_in_executor(*arguments)
+        self.working.add(future)
+        future.add_done_callback(self.working.discard)
+        return future
 
 
 @pytest.fixture
@@ -64,15 +71,11 @@ def counted(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
 
 def test_hours_without_anybody_cost_a_few_steps_a_minute(counted: Counter[str]) -> None:
-    selector = VirtualSelector()
-    loop = asyncio.SelectorEventLoop(selector)
-    loop.time = lambda: selector.now  # type: ignore[method-assign]
+    loop = VirtualLoop()
 
     async def some_hours() -> State:
-        journal = BusyJournal()
-        engine = Engine("digits", journal, lambda _: None, lambda at: FederationClock(at, loop.time))
+        engine = Engine("digits", MemoryJournal(), lambda _: None, lambda at: FederationClock(at, loop.time))
         running = asyncio.create_task(engine.run())
-        selector.is_working = lambda: engine._writer._work_queue.qsize() > 0 or journal.is_busy
         await engine.submit(Initialize(PATIENT, "manifest", "adapter-0"))
         for client_id in EVERYBODY:
             await engine.submit(joins(client_id))
@@ -80,7 +83,6 @@ def test_hours_without_anybody_cost_a_few_steps_a_minute(counted: Counter[str]) 
             await engine.submit(claims(client_id)(engine.state))
         counted.clear()
         await asyncio.sleep(HOURS_SECONDS)
-        selector.is_working = lambda: False
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
         return engine.state

@@ -71,11 +71,10 @@ def test_a_model_that_mixes_neighboring_tokens_or_chunks_them_computes_all_token
     assert products == all_products
 
 
-@pytest.mark.filterwarnings("ignore:`gradient_checkpointing_enable` is deprecated")
 @pytest.mark.parametrize(("kind", "head"), list(dict(CASES).items()))
 def test_checkpointed_layers_give_the_same_gradients(kind, head):
     model = model_of(kind, head).train()
-    model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
+    model.activation_checkpointing_enable({"use_reentrant": False})
     (whole, _), (found, _) = both_ways(model, batch_of(head, RIGHT))
     torch.testing.assert_close(found, whole)
 

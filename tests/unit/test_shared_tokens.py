@@ -84,10 +84,9 @@ def test_dropout_bidirectional_attention_and_untested_architectures_compute_all_
     assert both_ways(model, lambda: training_step(model, padded("right"))) == 1
 
 
-@pytest.mark.filterwarnings("ignore:`gradient_checkpointing_enable` is deprecated")
 def test_checkpointed_layers_compute_all_tokens():
     model = model_of()
-    model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
+    model.activation_checkpointing_enable({"use_reentrant": False})
     assert both_ways(model, lambda: training_step(model, padded("right"))) == 1
 
 

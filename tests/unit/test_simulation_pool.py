@@ -175,7 +175,7 @@ def test_trainers_also_aggregate_with_a_local_fallback(tmp_path: Path) -> None:
         order.each for trainer in backend.started for order in trainer.carried_out if isinstance(order, MapFunction)
     ]
     assert sorted(parts) == [[1, 9, 25], [4, 16]]
-    with pytest.raises(ValueError, match="math domain"):
+    with pytest.raises(ValueError, match="expected a nonnegative input"):
         list(work.run(math.sqrt, [1, -1]))
     pool.close()
     assert list(work.run(math.sqrt, [1, 4])) == [1.0, 2.0]

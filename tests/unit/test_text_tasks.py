@@ -39,7 +39,9 @@ def test_dpo_has_the_loss_of_trls_trainer_for_every_form_of_a_record(
     forms: list[Any] = [explicit, whole, {**whole, "prompt": "How many?"}, texts]
     batch = preparation.collator([preparation.example(Row("line 1", tmp_path, form)) for form in forms])
 
-    settings = DPOConfig(str(tmp_path / "out"), use_cpu=True, bf16=False, gradient_checkpointing=None, report_to="none")
+    settings = DPOConfig(
+        str(tmp_path / "out"), use_cpu=True, bf16=False, activation_checkpointing=False, report_to="none"
+    )
     lora = LoraConfig(r=4, lora_alpha=4, target_modules=list(LLAMA_ORDER.target_modules))
     theirs: Any = DPOTrainer(
         str(tmp_path), args=settings, train_dataset=Dataset.from_list([explicit]), peft_config=lora

@@ -88,7 +88,7 @@ def federate(trainer: Any, settings: str | PathLike[str]) -> None:
     )
     with site, _frozen_gc():
         trainer.model = trainer.model_wrapped = site.model  # so that save_model() writes the adapter
-        if (trainer.args.gradient_checkpointing_kwargs or {}).get("use_reentrant"):
+        if (trainer.args.activation_checkpointing_kwargs or {}).get("use_reentrant"):
             site.model.enable_input_require_grads()  # otherwise no gradient reaches the adapter
         dataset = trainer.train_dataset
         resumption = Resumption(trainer, site._checkpoint_seconds)

@@ -9,7 +9,6 @@ import json
 import re
 import sys
 import traceback
-import warnings
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -427,9 +426,7 @@ def enable_checkpointing(base: Any, config: ModelConfig, task: str) -> None:
             "set model.gradient_checkpointing = false"
         )
     # PEFT detects this when it wraps the model, and makes the embedding outputs require gradients.
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", FutureWarning)  # this is the only name that all transformers 5 releases have
-        base.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
+    base.activation_checkpointing_enable({"use_reentrant": False})
     if task_spec(task).is_vision_language:
         # These hooks would backpropagate through the frozen vision tower. Only reentrant checkpointing needs them.
         base.disable_input_require_grads()

@@ -44,7 +44,7 @@ class LanguageArguments(OneDevice, SFTConfig):
         super().__init__(
             **settings,
             dataset_kwargs={"skip_prepare_dataset": True},
-            gradient_checkpointing=None,  # trl would enable it, but the model loader decides
+            activation_checkpointing=False,  # trl would enable it, but the model loader decides
             router_aux_loss_coef=0.0,  # base_model also disables this loss in the model
         )
 
