@@ -10,6 +10,7 @@ import tomllib
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
+from hashlib import sha256
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -68,7 +69,7 @@ class _Quiet(SimpleHTTPRequestHandler):
         file = Path(self.translate_path(self.path))
         assert "Authorization" not in self.headers
         self.send_header("X-Repo-Commit", "1" * 40)
-        self.send_header("ETag", file.name)
+        self.send_header("ETag", sha256(file.name.encode()).hexdigest())
         if not (file.exists() or Path(f"{file}.unavailable").exists()):
             self.send_header("X-Error-Code", "EntryNotFound")
         super().end_headers()
