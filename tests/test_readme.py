@@ -109,8 +109,10 @@ def desk_cells():
 
 
 def request_rows():
-    arms = settings_in(rows_in("site-models.jsonl"))[PYTHIA, "multidogo", 4500].arms
-    alone, joined = (list(arms[arm]["sites"].values()) for arm in ("alone-muon 1e-3", "default secure"))
+    joined = (
+        settings_in(rows_in("site-models.jsonl"))[PYTHIA, "multidogo", 4500].arms["default secure"]["sites"].values()
+    )
+    alone = [site["alone"] for site in joined]
     figures = (joined, "right"), (alone, "right"), (joined, "others_right"), (alone, "others_right")
     return [[f"{100 * site[figure]:.0f}" for site in sites] for sites, figure in figures]
 
