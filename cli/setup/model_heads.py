@@ -96,7 +96,7 @@ ENCODER_DECODERS = families_in("""
     mvp pegasus plbart prophetnet t5 t5gemma t5gemma2 trocr umt5 whisper""")
 # Decoders whose loss trl cannot compute from their last hidden states.
 UNSUPPORTED_DECODERS = families_in("""
-    git inkling_text llama4 llama4_text mllama modernbert-decoder recurrent_gemma""")
+    git llama4 llama4_text mllama modernbert-decoder recurrent_gemma""")
 # Vision-language families that causal-lm cannot load, and those that place images without a chat template.
 ONLY_WITH_IMAGES = families_in("idefics3 smolvlm")
 _WITHOUT_CHAT = families_in("blip blip-2 florence2 instructblip kosmos-2 paligemma pix2struct")

@@ -17,7 +17,7 @@ class Watch(importlib.abc.MetaPathFinder):
         return None
 sys.meta_path.insert(0, Watch())
 import {module}
-import peft
+import peft, bitsandbytes
 """
 _ASK_THE_HUB = """
 import logging, sys
