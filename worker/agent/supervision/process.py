@@ -91,6 +91,9 @@ class RunningTrainer:
                 await self.listening
         except TimeoutError:
             self.listening.cancel()
+        if self.process.returncode is not None:
+            # `wait` returns before the pipes have closed, and asyncio has no public way to close them.
+            self.process._transport.close()  # type: ignore[attr-defined]
 
     @property
     def was_killed(self) -> bool:
