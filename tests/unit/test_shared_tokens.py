@@ -69,6 +69,14 @@ def test_generation_after_left_padding_is_the_same(kind, more):
     assert both_ways(model, lambda: model.generate(**padded("left"), **options).logits) < 0.8
 
 
+def test_equal_tokens_after_different_cached_texts_are_not_shared():
+    model = model_of().eval()
+    options = {"max_new_tokens": 3, "do_sample": False, "output_logits": True, "return_dict_in_generate": True}
+    options["prefix_allowed_tokens_fn"] = lambda *_: [9]
+    texts = torch.tensor([[2, 3, 4, 5, 6], [2, 3, 4, 5, 7]])  # without padding, `generate` passes no mask
+    assert both_ways(model, lambda: model.generate(input_ids=texts, **options).logits) < 1
+
+
 def test_equal_tokens_that_are_packed_differently_are_not_shared():
     model = model_of()
     positions = torch.tensor([[0, 1, 2, 3, 4, 5], [0, 1, 2, 3, 0, 1]])

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from transformers import Cache
 
 from raflora.worker.trainer.model.needed_tokens import DECODERS, per_token_modules
 from raflora.worker.trainer.modes import computing_device
@@ -82,8 +83,7 @@ def _distinct_tokens(inputs: Mapping[str, Any]) -> _DistinctTokens | None:
     ids = inputs.get("input_ids")
     mask = inputs.get("attention_mask")
     positions = inputs.get("position_ids")
-    cache = inputs.get("past_key_values")
-    if ids is None or (cache is not None and cache.get_seq_length()):
+    if ids is None or any(isinstance(each, Cache) and each.get_seq_length() for each in inputs.values()):
         return None
     if mask is not None and getattr(mask, "shape", None) != ids.shape:
         return None
