@@ -93,7 +93,7 @@ in_coordinator find /adapter -type f
 echo "== stock PEFT makes of the adapter what the workers measured (the base alone names 8 % of the digits)"
 measured=$(docker run --rm --volume "${project}_adapter:/adapter:ro" --entrypoint sh raflora-worker -ec \
   'raflora digits /tmp/example --sample-for anybody >&2
-   python3 -m simulation.check_adapter /adapter/digits /tmp/example/test.jsonl')
+   python3 -m raflora.simulation.check_adapter /adapter/digits /tmp/example/test.jsonl')
 echo "$measured"
 accuracy=$(sed -n 's/.*"accuracy": \([0-9.]*\).*/\1/p' <<<"$measured")
 awk -v found="$accuracy" 'BEGIN { exit !(found > 0.5) }' || fail "accuracy $accuracy; more than 0.5 is expected"
