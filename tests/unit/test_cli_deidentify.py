@@ -278,6 +278,7 @@ def test_a_site_that_has_trained_on_the_originals_is_told_when_it_switches_files
 
 
 @pytest.mark.nightly
+@pytest.mark.timeout(1800)
 def test_memory_does_not_grow_with_the_records():
     def peak_kib(count):
         write(chat(f"Is Mr. Quill in room {n}?", f"Call 555-{n:06}.", patient_id=n // 2) for n in range(count))
