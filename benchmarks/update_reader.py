@@ -184,14 +184,14 @@ def vocabularies_of(model: AdaptedModel, tokenizer: Any, places: Sequence[Place]
     with evaluation_mode(model.live), adapters_off(model.live), ExitStack() as hooks:
         hooks.callback(setattr, decoder, "layers", decoder.layers)
         decoder.layers = decoder.layers[: 1 + max(int(place.layers[0].split(".")[2]) for place in seen)]
-        context = decoder(input_ids=torch.tensor([tokenizer.encode(_CONTEXT)]), use_cache=True).past_key_values
+        context = decoder(input_ids=torch.tensor([tokenizer.encode(_CONTEXT)]), use_cache=True).cache
         for place, found in seen.items():
             keep = partial(lambda found, _, given: found.append(given[0][:, -1]), found)
             hooks.enter_context(layers[place.layers[0]].register_forward_pre_hook(keep))
         for tokens in torch.arange(len(tokenizer)).split(1024):
             repeated = deepcopy(context)
             repeated.batch_repeat_interleave(len(tokens))
-            decoder(input_ids=tokens[:, None], past_key_values=repeated)
+            decoder(input_ids=tokens[:, None], cache=repeated)
     outputs = (model.base.lm_head.weight * decoder.norm.weight).detach()
     outputs = outputs - outputs.mean(dim=0)
     return {place: Vocabulary.of((outputs if place.of_outputs else torch.cat(seen[place])).numpy()) for place in places}

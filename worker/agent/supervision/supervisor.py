@@ -155,6 +155,8 @@ class TrainerProcess:
             try:
                 async with asyncio.timeout(SCRIPT_ENDS_SECONDS):
                     await running.process.wait()
+                    if running.listening is not None:  # a child of the script that shares its output may still save
+                        await asyncio.wait({running.listening})
             except TimeoutError:
                 log.warning("the script did not end and is killed", seconds=SCRIPT_ENDS_SECONDS)
 
