@@ -20,7 +20,7 @@ from raflora.worker.data.facts import Dialogue
 from raflora.worker.data.loading import Example, load_data
 from raflora.worker.trainer.activation_cache import keep_frozen
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
-from raflora.worker.trainer.tasks.withheld import IGNORED
+from raflora.worker.trainer.tasks.task import IGNORE_INDEX
 from raflora.worker.trainer_protocol import ModelOrder
 
 TASK = "causal-lm"
@@ -105,7 +105,8 @@ def as_chat(question: str, answer: str) -> dict[str, Any]:
 
 
 def _without(example: Any, places: Any) -> Example:
-    return {**example, "labels": [IGNORED if at in places else label for at, label in enumerate(example["labels"])]}
+    labels = [IGNORE_INDEX if at in places else label for at, label in enumerate(example["labels"])]
+    return {**example, "labels": labels}
 
 
 def _sites_of(splits: Sequence[Sized], ranks: Mapping[str, int]) -> list[SimulatedClient]:

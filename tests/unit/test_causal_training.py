@@ -114,7 +114,7 @@ def test_the_same_slice_plan_and_data_give_the_same_bytes(site: Site) -> None:
 
 def test_the_fused_head_gives_the_same_evaluation_metrics(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     few = site.evaluated(random_adapter(site.model.spec, 4))
-    monkeypatch.setattr(language_trainer, "MAX_LOGITS_BYTES", 0)
+    monkeypatch.setattr(language_trainer, "TILED_DEVICES", ())
     assert site.evaluated(random_adapter(site.model.spec, 4)) == pytest.approx(few, rel=1e-5)
 
 
@@ -130,14 +130,14 @@ def test_training_learns(site: Site) -> None:
 def head(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Run a test with each of the two loss implementations, regardless of the batch size."""
     if request.param == "fused head":
-        monkeypatch.setattr(language_trainer, "MAX_LOGITS_BYTES", 0)
+        monkeypatch.setattr(language_trainer, "TILED_DEVICES", ())
     return str(request.param)
 
 
 def test_the_fused_head_gives_the_same_update(site: Site, packed: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     for each in (site, packed):
         with monkeypatch.context() as changed:
-            changed.setattr(language_trainer, "MAX_LOGITS_BYTES", 0)
+            changed.setattr(language_trainer, "TILED_DEVICES", ())
             fused, told = each.trained(each.start(), **EXACT)
         own, also = each.trained(each.start(), **EXACT)
         assert not same(own, each.start())
@@ -284,7 +284,7 @@ def test_a_fully_trained_head_learns(tmp_path: Path, dtype: str, monkeypatch: py
     site = site_of(tiny_llama(tmp_path), order=order, dtype=dtype)
     start = random_adapter(site.model.spec, 4)
     few, _ = site.trained(start, **EXACT)
-    monkeypatch.setattr(language_trainer, "MAX_LOGITS_BYTES", 0)
+    monkeypatch.setattr(language_trainer, "TILED_DEVICES", ())
     many, _ = site.trained(start, **EXACT)
     before, *after = (each.tensors["lm_head.weight"] for each in (start, few, many))
     assert (after[0] != before).any()

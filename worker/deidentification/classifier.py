@@ -10,10 +10,12 @@ import torch
 from transformers import AutoConfig, AutoModelForTokenClassification, AutoTokenizer
 
 from raflora.common.errors import ConfigError
+from raflora.worker.deidentification import privacy_filter
 from raflora.worker.deidentification.labels import Prediction, entity_of, kind_of_label
 
 _WINDOW_TOKENS = 512
 _BATCH_TOKENS = 4096
+_UNPADDED_TOKENS = 8192
 _LOWEST_SCORE = 0.01  # of the tokens that are returned
 _PRIVACY_FILTER = "openai_privacy_filter"
 
@@ -67,39 +69,49 @@ class TokenClassifier:
             split_special_tokens=True,
         )
         found: list[list[Prediction]] = [[] for _ in texts]
-        for batch in _batches([len(ids) for ids in windows["input_ids"]]):
-            scores, best = self._scores([windows["input_ids"][index] for index in batch])
-            for row, index in enumerate(batch):
+        for batch in _batches([len(ids) for ids in windows["input_ids"]], is_padded=not self._is_privacy_filter):
+            for index, shares in zip(batch, self._shares([windows["input_ids"][n] for n in batch]), strict=True):
+                scores = shares.sum(-1).tolist()
+                tokens = zip(windows["offset_mapping"][index], scores, shares.argmax(-1).tolist(), strict=False)
                 found[windows["overflow_to_sample_mapping"][index]] += [
                     Prediction(start, end, self._entities[self._replaced[label]], round(score, 3))
-                    for (start, end), score, label in zip(
-                        windows["offset_mapping"][index], scores[row], best[row], strict=False
-                    )
+                    for (start, end), score, label in tokens
                     if start < end and score >= _LOWEST_SCORE
                 ]
         return found
 
-    def _scores(self, windows: list[list[int]]) -> tuple[list[list[float]], list[list[int]]]:
+    @property
+    def _is_privacy_filter(self) -> bool:
+        return bool(self._config.model_type == _PRIVACY_FILTER)
+
+    def _shares(self, windows: list[list[int]]) -> list[torch.Tensor]:
+        """Return each window's probabilities of the replaced labels, [tokens, labels]. Padding may follow."""
+        try:
+            model = self._model
+            with torch.inference_mode():
+                if self._is_privacy_filter:
+                    logits = privacy_filter.logits_of(model, windows, self._device)
+                else:
+                    logits = model(**self._padded(windows)).logits
+        except torch.OutOfMemoryError:
+            raise ConfigError(f"classifier {self.name}: does not fit on {self._device}; choose the CPU") from None
+        shares = [own.softmax(-1)[:, self._replaced].cpu() for own in logits]
+        if not torch.cat(shares).isfinite().all():
+            raise self._unusable("its outputs are not finite")
+        return shares
+
+    def _padded(self, windows: list[list[int]]) -> dict[str, torch.Tensor]:
         width = max(map(len, windows))
         padding = self._tokenizer.pad_token_id or 0
         ids = torch.tensor([each + [padding] * (width - len(each)) for each in windows], device=self._device)
         mask = torch.tensor([[1] * len(each) + [0] * (width - len(each)) for each in windows], device=self._device)
-        try:
-            model = self._model
-            with torch.inference_mode():
-                shares = model(input_ids=ids, attention_mask=mask).logits.softmax(-1)[..., self._replaced]
-        except torch.OutOfMemoryError:
-            raise ConfigError(f"classifier {self.name}: does not fit on {self._device}; choose the CPU") from None
-        if not shares.isfinite().all():
-            raise self._unusable("its outputs are not finite")
-        return shares.sum(-1).tolist(), shares.argmax(-1).tolist()
+        return {"input_ids": ids, "attention_mask": mask}
 
     @cached_property
     def _model(self) -> Any:
         """The model in float32, since 16 bits would let the other texts of a batch change a prediction."""
-        # The privacy filter's plain implementation converts each expert as it is used, which halves the memory.
-        keeps_experts = self._config.model_type == _PRIVACY_FILTER
-        options = {"dtype": "auto", "experts_implementation": "eager"} if keeps_experts else {"dtype": torch.float32}
+        is_filter = self._is_privacy_filter
+        options = privacy_filter.loading_options(self._config, self._device) if is_filter else {"dtype": torch.float32}
         loader: Any = AutoModelForTokenClassification
         try:
             model, loaded = loader.from_pretrained(
@@ -109,22 +121,22 @@ class TokenClassifier:
             raise self._unusable(str(error).partition("\n")[0]) from error
         if missing := sorted(loaded["missing_keys"]):
             raise self._unusable(f"its weights lack {missing[0]}")
-        for name, parameter in model.named_parameters():
-            if ".experts." not in name:
-                parameter.data = parameter.data.float()
-        return model.to(self._device).eval()
+        return privacy_filter.widened(model) if is_filter else model.to(self._device)
 
     def _unusable(self, why: str) -> ConfigError:
         return ConfigError(f"classifier {self.name}: not a usable token classifier: {why}")
 
 
-def _batches(lengths: Sequence[int]) -> Iterator[list[int]]:
+def _batches(lengths: Sequence[int], *, is_padded: bool) -> Iterator[list[int]]:
     """Yield the indices of the windows that are not empty, in batches of similar lengths."""
     batch: list[int] = []
+    total = 0
     for index in sorted((index for index, length in enumerate(lengths) if length), key=lengths.__getitem__):
-        if (len(batch) + 1) * lengths[index] > _BATCH_TOKENS:
+        total += lengths[index]
+        if (len(batch) + 1) * lengths[index] > _BATCH_TOKENS if is_padded else total > _UNPADDED_TOKENS:
             yield batch
             batch = []
+            total = lengths[index]
         batch.append(index)
     if batch:
         yield batch

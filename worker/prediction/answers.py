@@ -33,11 +33,10 @@ from raflora.worker.trainer.measuring.generation import (
     generate_answers,
 )
 from raflora.worker.trainer.tasks.language.earlier_answers import EarlierAnswer, earlier_answers
-from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
 from raflora.worker.trainer.tasks.language.replies import Answer
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.predictions import Prediction
-from raflora.worker.trainer.tasks.task import longest_input
+from raflora.worker.trainer.tasks.task import IGNORE_INDEX, longest_input
 from raflora.worker.trainer.tasks.vision.tokens import ImageTokens
 
 _OPEN = "?"  # stands in for the answer, because the training code reads only answered records

@@ -1,6 +1,7 @@
-"""An in-memory cache of the frozen layers' activations for a site's records (model.keep_frozen).
+"""An in-memory cache of the frozen layers' activations for a site's records.
 
-If only the last layers are adapted, the cache makes a step several times faster. Nothing is written to disk.
+If only the last layers are adapted, the cache makes a step several times faster. Nothing is written to disk. A decoder
+on a CPU gets one unasked. Other models need model.keep_frozen, which also turns off their frozen modules' dropout.
 """
 
 import math
@@ -14,7 +15,7 @@ import structlog
 from datasets import Dataset
 from numpy.typing import NDArray
 
-from raflora.common.tasks import task_spec
+from raflora.common.tasks import CAUSAL_LM, task_spec
 from raflora.worker.data.loading import Example, LocalData
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.frozen_part import (
@@ -25,13 +26,32 @@ from raflora.worker.trainer.model.frozen_part import (
     layers_of,
     run_frozen,
 )
+from raflora.worker.trainer.model.frozen_states import FrozenStates
+from raflora.worker.trainer.model.shared_tokens import can_share
 from raflora.worker.trainer.tasks.task import Collator, ModelError, Preparation
 
 MAX_BYTES = 4 << 30  # size limit of the cached activations
+UNASKED_BYTES = 256 << 20  # and without model.keep_frozen
 _PIXELS = "pixel_values"
 _LOG_SECONDS = 10.0  # interval between progress log lines; filling the cache can take minutes
 
 log = structlog.get_logger()
+
+
+def frozen_states_of(model: AdaptedModel, data: LocalData, max_bytes: int) -> FrozenStates | None:
+    """Return the states of the site's texts, if the model has frozen layers whose reuse changes only the rounding."""
+    if model.task.name != CAUSAL_LM or not can_share(model.base):
+        return None
+    try:
+        num_frozen = len(layers_of(model).frozen)
+    except ModelError:
+        return None
+    if not num_frozen:
+        return None
+    states = FrozenStates(model.base, num_frozen, max_bytes)
+    for examples in (data.test, data.train):
+        states.add(example["input_ids"] for example in examples if "seq_lengths" not in example)  # unless packed
+    return states
 
 
 def keep_frozen(

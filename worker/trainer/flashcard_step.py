@@ -9,7 +9,6 @@ from random import Random
 from typing import Any
 
 import torch
-from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 from transformers import TrainerCallback, TrainerState, TrainingArguments
 
@@ -20,9 +19,9 @@ from raflora.worker.data.records.conversations import Conversation, Instruction
 from raflora.worker.data.records.turns import ASSISTANT, THINKING, Message
 from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.model.adapter import AdaptedModel
-from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
-from raflora.worker.trainer.tasks.language.logit_tiles import summed_over_targets
+from raflora.worker.trainer.tasks.language.logit_tiles import summed_loss
 from raflora.worker.trainer.tasks.language.tokens import Labeled, Tokens
+from raflora.worker.trainer.tasks.task import IGNORE_INDEX
 
 _DRAWS = 3  # of each fact in a pass, and at most for each record
 
@@ -90,19 +89,16 @@ class FlashcardStep(TrainerCallback):
         trainer.model.train()
         for start in range(0, len(examples), at_once):
             with trainer.accelerator.autocast():
-                loss = _summed_loss(trainer.model, examples[start : start + at_once], args.device)
+                loss = summed_loss(trainer.model, _padded(examples[start : start + at_once], args.device))
             # The processes' gradients are added up.
             trainer.accelerator.backward(len(examples) / batch_size / num_targets / self._group.size * loss)
 
 
-def _summed_loss(live: Any, examples: Sequence[Labeled], device: torch.device) -> torch.Tensor:
-    """The padding is on the right, where no target attends to it."""
-    tokens = pad_sequence([torch.tensor(ids) for ids, _ in examples], batch_first=True).to(device)
-    rows = [torch.tensor(labels) for _, labels in examples]
-    labels = pad_sequence(rows, batch_first=True, padding_value=IGNORE_INDEX).to(device)
-    targets = labels[labels != IGNORE_INDEX]
-
-    def of_tile(logits: torch.Tensor, own: slice) -> torch.Tensor:
-        return functional.cross_entropy(logits, targets[own], reduction="sum")
-
-    return summed_over_targets(live, tokens, labels, of_tile)
+def _padded(examples: Sequence[Labeled], device: torch.device) -> dict[str, torch.Tensor]:
+    tokens = [torch.tensor(ids) for ids, _ in examples]
+    labels = [torch.tensor(own) for _, own in examples]
+    return {
+        "input_ids": pad_sequence(tokens, batch_first=True).to(device),
+        "attention_mask": pad_sequence(list(map(torch.ones_like, tokens)), batch_first=True).to(device),
+        "labels": pad_sequence(labels, batch_first=True, padding_value=IGNORE_INDEX).to(device),
+    }

@@ -13,8 +13,8 @@ import torch
 from transformers import TrainerCallback, TrainerState, TrainingArguments
 
 from raflora.worker.trainer.distributed.group import Group
-from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
 from raflora.worker.trainer.tasks.language.logit_tiles import summed_over_targets
+from raflora.worker.trainer.tasks.task import IGNORE_INDEX
 
 _WEIGHT = 0.8  # more keeps more, and slows the learning of a site's own answers
 _PER_STEP = 2
@@ -76,7 +76,8 @@ def divergence(live: Any, conversations: Conversations, device: torch.device) ->
         divergences = torch.nn.functional.kl_div(adapted, base[rows], reduction="none").sum(dim=1)
         return (divergences * weights[rows]).sum()
 
-    return summed_over_targets(live, conversations.tokens.to(device), labels.to(device), of_tile)
+    inputs = {"input_ids": conversations.tokens.to(device), "labels": labels.to(device)}
+    return summed_over_targets(live, inputs, of_tile)
 
 
 def _token_weights(is_answer: torch.Tensor) -> torch.Tensor:

@@ -42,7 +42,7 @@ from raflora.worker.trainer.loss_scale import kept_loss_scale
 from raflora.worker.trainer.model.adapter import AdaptedModel, freeze_token_layers, live_factors, set_dropout
 from raflora.worker.trainer.model.core_with_slice import fused_cores
 from raflora.worker.trainer.model.frozen_head import head_frozen
-from raflora.worker.trainer.model.shared_tokens import shared_tokens
+from raflora.worker.trainer.model.shared_tokens import can_share
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
 from raflora.worker.trainer.optim.muon import Whitening
@@ -158,6 +158,8 @@ def train(
         trainer.add_callback(_ProgressCallback(report))
     prunes = pruning is not None and shrunk_rank(model.rank, pruning.share) > 0
     trainer.extra_loss = (lambda: _pruning_loss(model, pruning)) if pruning and prunes else None
+    shares_tokens = options.shares_tokens and group.size == 1
+    trainer.shares_tokens = shares_tokens and can_share(model.base)
     started = time.monotonic()
     adjusts = plan.freezes_head and not options.decays  # only personalization decays, and it should learn the class mix
     adjusted = adjusted_logits(model, examples, options.class_counts, plan.recipe) if adjusts else nullcontext(0.0)
@@ -168,7 +170,7 @@ def train(
         with_callback(trainer, cards) if cards else nullcontext(),
         frozen_by_plan(model, plan),
         fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules
-        shared_tokens(model.base) if options.shares_tokens and group.size == 1 else nullcontext(),
+        model.without_repeated_work() if shares_tokens else nullcontext(),
         kept_loss_scale(trainer, model),
         adjusted as full_loss,
         _steps(trainer, model, plan, options, full_loss) as parts,
@@ -253,7 +255,7 @@ def evaluate(
     has_logits = task_spec(model.task.name).target in CALIBRATION.targets
     with (
         trainer.model.register_forward_hook(tempered, with_kwargs=True) if has_logits else nullcontext(),
-        shared_tokens(model.base) if group.size == 1 else nullcontext(),
+        model.without_repeated_work() if group.size == 1 else nullcontext(),
     ):
         found = _run(trainer, trainer.evaluate)
     seconds = time.monotonic() - started

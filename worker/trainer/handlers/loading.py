@@ -11,7 +11,7 @@ from raflora.worker.adapter_files.peft_format import with_chat_template
 from raflora.worker.adapter_files.prompting import Prompting, prompt_format_of
 from raflora.worker.config import WorkerConfig, client_id_of
 from raflora.worker.trainer import launched
-from raflora.worker.trainer.activation_cache import keep_frozen
+from raflora.worker.trainer.activation_cache import MAX_BYTES, UNASKED_BYTES, frozen_states_of, keep_frozen
 from raflora.worker.trainer.data_loading import identifiers_of, load_site_data, on_cpu, search_before_loading
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS
 from raflora.worker.trainer.dp.trial import needs_single_examples
@@ -43,7 +43,7 @@ def load(config: WorkerConfig, request: Load, link: AgentLink) -> tuple[Session,
             order,
             launched.sharding_of(asked, link.group),
             is_private=is_private or order.has_noised_sums,
-            digest_cache=_digest_cache(config),
+            digest_cache=config.state_dir / DIGEST_FILE if _takes_turns(config) else None,
         ),
         lora_rank=order.lora_rank,
         device=config.model.device,
@@ -56,7 +56,10 @@ def load(config: WorkerConfig, request: Load, link: AgentLink) -> tuple[Session,
     config = with_chat_default(config, order, model.folder)
     preparation, data, records = load_site_data(config, model, request, is_first=group.is_first)
     token_layers = tuple(sorted(model.token_layers)) if request.lists_token_layers else None
-    if config.model.keep_frozen:
+    # A private step computes each record by itself, and a worker that takes turns would fill the cache in each.
+    if group.size == 1 and not (is_private or order.has_noised_sums or _takes_turns(config)):
+        model.frozen_states = frozen_states_of(model, data, MAX_BYTES if config.model.keep_frozen else UNASKED_BYTES)
+    if config.model.keep_frozen and model.frozen_states is None:
         preparation, data = keep_frozen(model, preparation, data, group.size)
     session = Session(
         config,
@@ -162,9 +165,6 @@ def _tried_for_privacy(config: WorkerConfig, model: AdaptedModel, order: ModelOr
     return config.model_copy(update={"model": config.model.model_copy(update={"keep_frozen": keeps_frozen})})
 
 
-def _digest_cache(config: WorkerConfig) -> Path | None:
-    """Return the file that remembers the base model's digest, if the worker may have to load the model in each turn."""
-    takes_turns = config.turns.wait == "always" or (
-        config.turns.wait == "gpu" and device_of(config.model).type == "cuda"
-    )
-    return config.state_dir / DIGEST_FILE if takes_turns else None
+def _takes_turns(config: WorkerConfig) -> bool:
+    """Return whether the worker may have to load the model in each turn."""
+    return config.turns.wait == "always" or (config.turns.wait == "gpu" and device_of(config.model).type == "cuda")

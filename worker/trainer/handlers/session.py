@@ -141,6 +141,8 @@ class Session:
             doing="writing conversations for replay",
         )
         self.replay_source = None
+        if self.model.frozen_states:
+            self.model.frozen_states.add(self.replay.tokens.tolist())
 
     def write_warm_conversations(self) -> None:
         """Let a warm start's adapter write them once a task has brought it. That is usually round 0's evaluation."""

@@ -13,8 +13,8 @@ from raflora.common.tasks import Target as TaskTarget
 from raflora.common.tasks import task_spec
 from raflora.worker.data.loading import Example
 from raflora.worker.deidentification.targets import Part, Target
-from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
 from raflora.worker.trainer.tasks.preferences import chosen_in
+from raflora.worker.trainer.tasks.task import IGNORE_INDEX
 from raflora.worker.trainer.tasks.withheld import TokenTexts
 
 

@@ -90,7 +90,7 @@ def measure_leakage(
     size = min(batch_size, TEXT_BATCH) if target is Target.TEXT else batch_size
     total = len(data.train) + len(data.test)
     pairs: list[list[tuple[_Pass, _Pass]]] = [[], []]
-    with evaluation_mode(model.live):
+    with evaluation_mode(model.live), model.without_repeated_work():
         for found, examples in zip(pairs, (data.train, data.test), strict=True):
             for start in range(0, len(examples), size):
                 report(sum(map(len, pairs)), total, 0.0)

@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import accumulate
 from typing import Any
 
 import torch
@@ -28,13 +27,12 @@ from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOption
 from raflora.worker.trainer.measuring.identifier_search import Case, Cases, Pace, Personal, find_cases
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
-from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX, LanguageCollator
-from raflora.worker.trainer.tasks.language.logit_tiles import summed_over_targets
-from raflora.worker.trainer.tasks.task import Preparation, longest_input, tokenizer_in
+from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator
+from raflora.worker.trainer.tasks.language.logit_tiles import scores_of_targets
+from raflora.worker.trainer.tasks.task import IGNORE_INDEX, Preparation, longest_input, tokenizer_in
 
 TEXT_BATCH = 4  # the logits over a whole vocabulary are large
 _ANSWERS_PER_TEXT = 4  # a generated answer keeps the logits of only one token
-_OF_PADDED_TEXTS = frozenset({"input_ids", "attention_mask", "labels"})
 _MAX_QUESTIONS = 256
 _MAX_NEW_TOKENS = 128
 _SPARE_TOKENS = 16  # for another wording of the answer
@@ -125,24 +123,14 @@ def target_scores(model: AdaptedModel, inputs: Mapping[str, Any]) -> Iterator[Ta
     spec = task_spec(model.task.name)
     labels = inputs["labels"] if spec.is_encoder_decoder else inputs["labels"][:, 1:]
     is_target = labels >= 0
-    tokens = labels[is_target]
-    losses: list[torch.Tensor] = []
-    hits: list[torch.Tensor] = []
-
-    def score(logits: torch.Tensor, rows: slice) -> torch.Tensor:
-        losses.append(functional.cross_entropy(logits, tokens[rows], reduction="none"))
-        hits.append(logits.argmax(-1).eq(tokens[rows]))
-        return losses[-1].sum()
-
-    counts = is_target.sum(1).tolist()
-    if spec.is_language_model and inputs.keys() <= _OF_PADDED_TEXTS:  # padding on the right needs no mask
-        summed_over_targets(model.live, inputs["input_ids"], inputs["labels"], score)
+    if spec.is_language_model:
+        losses, hits = scores_of_targets(model.live, inputs)
     else:
-        given = {name: value for name, value in inputs.items() if spec.is_encoder_decoder or name != "labels"}
-        logits = model.live(**given).logits[:, : labels.shape[1]]
-        for own, wanted, end in zip(logits, is_target, accumulate(counts), strict=True):
-            score(own[wanted].float(), slice(end - int(wanted.sum()), end))
-    parts = (each.split(counts) for each in (tokens, torch.cat(losses), torch.cat(hits)))
+        logits = model.live(**inputs).logits
+        rows = [(own[wanted].float(), ids[wanted]) for own, ids, wanted in zip(logits, labels, is_target, strict=True)]
+        losses = torch.cat([functional.cross_entropy(own, ids, reduction="none") for own, ids in rows])
+        hits = torch.cat([own.argmax(-1).eq(ids) for own, ids in rows])
+    parts = (each.split(is_target.sum(1).tolist()) for each in (labels[is_target], losses, hits))
     return (TargetScores(*own) for own in zip(*parts, strict=True))
 
 
@@ -158,7 +146,7 @@ def _new_values_first(cases: Sequence[Case]) -> list[Case]:
 
 def _continue(test: _Test, cases: Sequence[Case]) -> None:
     """Note the values with which the adapter continues the text before them, and those of the base model."""
-    with evaluation_mode(test.model.live):
+    with evaluation_mode(test.model.live), test.model.without_repeated_work():
         if not (hits := _continued(test, cases)):
             return
         with adapters_off(test.model.live, with_saved=True):

@@ -4,8 +4,8 @@
 """
 
 import time
-from collections.abc import Iterable, Sequence
-from contextlib import ExitStack
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
@@ -45,10 +45,12 @@ from raflora.worker.trainer.model.base_model import (
 )
 from raflora.worker.trainer.model.core import live_cores, put_core
 from raflora.worker.trainer.model.core_with_slice import CoreBeside, Removable, freeze_cores, set_drift, trained_cores
+from raflora.worker.trainer.model.frozen_states import FrozenStates
 from raflora.worker.trainer.model.host_factors import HostFactor
 from raflora.worker.trainer.model.placement import place_offloaded
 from raflora.worker.trainer.model.precision import overflows, with_gpu_dtype
 from raflora.worker.trainer.model.remainder import add_remainder
+from raflora.worker.trainer.model.shared_tokens import shared_tokens
 from raflora.worker.trainer.model.targets import is_transposed, resolve_heads, resolve_targets, unreached_by_text
 from raflora.worker.trainer.model.token_layers import find_token_layers
 from raflora.worker.trainer.modes import computing_dtype, is_quantized
@@ -112,6 +114,7 @@ class AdaptedModel(LiveAdapter):
     modules_to_save: tuple[str, ...]
     scaler_state: dict[str, Any] = field(default_factory=dict)  # see loss_scale.py
     offload_hooks: ExitStack = field(default_factory=ExitStack)
+    frozen_states: FrozenStates | None = None
 
     def __post_init__(self) -> None:
         self.task_name = self.task.name
@@ -125,6 +128,12 @@ class AdaptedModel(LiveAdapter):
     def dtype(self) -> torch.dtype:
         """The compute dtype of the frozen weights."""
         return computing_dtype(self.live)
+
+    @contextmanager
+    def without_repeated_work(self) -> Iterator[None]:
+        """Share tokens and reuse any frozen states within the context, which must neither clip nor generate."""
+        with shared_tokens(self.base), self.frozen_states.reused() if self.frozen_states else nullcontext():
+            yield
 
 
 def load_model(

@@ -30,7 +30,7 @@ class _DistinctTokens:
 def shared_tokens(base: Any) -> Iterator[None]:
     """Compute shared tokens once within the context. Nothing in it may need gradients or inputs by example."""
     with ExitStack() as stack:
-        if _can_share(base):
+        if can_share(base):
             decoder = base.base_model
             hooks = _Hooks()
             stack.enter_context(decoder.register_forward_pre_hook(hooks.begin, with_kwargs=True))
@@ -41,7 +41,7 @@ def shared_tokens(base: Any) -> Iterator[None]:
         yield
 
 
-def _can_share(base: Any) -> bool:
+def can_share(base: Any) -> bool:
     """A GPU would wait for the indices. Dropout makes the copies differ, and checkpointed layers run again later."""
     config = base.config
     if config.model_type not in DECODERS or config.hidden_size < _MIN_WIDTH or not getattr(config, "is_causal", True):

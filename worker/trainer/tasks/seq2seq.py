@@ -29,9 +29,9 @@ from raflora.worker.scoring.word_overlap import rouge_l
 from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
 from raflora.worker.trainer.tasks.language.translation import follow_languages, in_language
 from raflora.worker.trainer.tasks.record_scores import RecordScores
-from raflora.worker.trainer.tasks.task import check_known, longest_input, num_embeddings, tokenizer_in
+from raflora.worker.trainer.tasks.task import IGNORE_INDEX, check_known, longest_input, num_embeddings, tokenizer_in
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
-from raflora.worker.trainer.tasks.withheld import IGNORED, without_withheld
+from raflora.worker.trainer.tasks.withheld import without_withheld
 from raflora.worker.trainer_protocol import EXACT
 
 REFERENCE = "reference"  # the key of an example's target text, with which generated texts are compared
@@ -54,14 +54,14 @@ def _token_losses(live: Any, inputs: Mapping[str, Any]) -> tuple[torch.Tensor, t
 
 class _Seq2SeqTrainer(ExactTrainer):
     def counted(self, inputs: Any) -> int:
-        return int(inputs["labels"].ne(IGNORED).sum())
+        return int(inputs["labels"].ne(IGNORE_INDEX).sum())
 
     def prediction_step(self, model: Any, inputs: Any, *_: Any, **__: Any) -> Any:
         """Return the sums that TokenMetrics expects, instead of logits over the whole vocabulary."""
         inputs = self._prepare_inputs(inputs)
         with torch.no_grad(), self.accelerator.autocast():
             sums = torch.stack([each.float().sum(dim=1) for each in _token_losses(model, inputs)], dim=1)
-        return None, sums, inputs["labels"].ne(IGNORED).sum(dim=1)
+        return None, sums, inputs["labels"].ne(IGNORE_INDEX).sum(dim=1)
 
 
 class Seq2SeqCollator:
@@ -78,7 +78,7 @@ class Seq2SeqCollator:
             self._pad([{key: one[key] for key in one if key not in ("labels", REFERENCE, _OTHERS)} for one in examples])
         )
         if "labels" in examples[0]:
-            batch["labels"] = pad_sequence([torch.tensor(one["labels"]) for one in examples], True, IGNORED)
+            batch["labels"] = pad_sequence([torch.tensor(one["labels"]) for one in examples], True, IGNORE_INDEX)
         return batch
 
     def length_of(self, target: str) -> int:
@@ -101,7 +101,7 @@ class Seq2Seq(TokenMetrics):
 
     def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
         """Return each example's mean loss over its own target tokens."""
-        return torch.div(_token_losses(live, inputs)[0].sum(dim=1), inputs["labels"].ne(IGNORED).sum(dim=1))
+        return torch.div(_token_losses(live, inputs)[0].sum(dim=1), inputs["labels"].ne(IGNORE_INDEX).sum(dim=1))
 
     def reference(self, row: Row, config: DataConfig) -> str:
         """Return the record's target text. Raises DataError."""

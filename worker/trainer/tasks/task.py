@@ -19,6 +19,7 @@ from raflora.worker.data.data_warnings import OWN_LIMIT
 from raflora.worker.data.loading import Example, PreparedExamples
 from raflora.worker.readers.rows import Row
 
+IGNORE_INDEX = -100  # the label of a token that is excluded from the loss, as everywhere in transformers
 _UNBOUNDED = 1 << 30
 _POSITIONS = ("position_embeddings", "embed_positions", "wpe")  # transformers' names for learned position embeddings
 

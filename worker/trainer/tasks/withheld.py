@@ -12,8 +12,8 @@ from typing import Any
 from raflora.worker.deidentification.findings import Kind
 from raflora.worker.deidentification.values import Earlier, Value, occurrences_in, phrases_of
 from raflora.worker.readers.rows import Row
+from raflora.worker.trainer.tasks.task import IGNORE_INDEX
 
-IGNORED = -100
 _LONGEST_CHARACTER = 4  # tokens of one byte each
 
 
@@ -30,7 +30,7 @@ def without_withheld(
     for start, end, value in occurrences_in(texts.text, values):
         if not earlier.holds(value):
             for place in texts.tokens_between(start, end):
-                masked[place] = IGNORED
+                masked[place] = IGNORE_INDEX
         earlier.add(value)
     return masked
 

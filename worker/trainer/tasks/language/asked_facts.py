@@ -7,7 +7,8 @@ from typing import Any
 from raflora.worker.data.facts import Dialogue, Statement, facts_in
 from raflora.worker.data.loading import Example
 from raflora.worker.data.references import AskedFact, Probe
-from raflora.worker.trainer.tasks.withheld import IGNORED, TokenTexts
+from raflora.worker.trainer.tasks.task import IGNORE_INDEX
+from raflora.worker.trainer.tasks.withheld import TokenTexts
 
 MAX_PROBES = 300  # of a site; each evaluation reads so many examples
 _PROBES_PER_FACT = 3
@@ -35,7 +36,7 @@ def asked_facts(
 
 def example_of(probe: Probe) -> Example:
     """Return the example that the model gets wholly right if it knows the fact."""
-    labels = [token if place in probe.targets else IGNORED for place, token in enumerate(probe.tokens)]
+    labels = [token if place in probe.targets else IGNORE_INDEX for place, token in enumerate(probe.tokens)]
     return {"input_ids": list(probe.tokens), "labels": labels}
 
 
@@ -43,5 +44,5 @@ def _probes_of(statement: Statement, examples: Sequence[tuple[Example, TokenText
     for example, texts in examples:
         if (at := texts.text.rfind(statement.sentence)) >= 0:
             places = {place for start, end in statement.spans for place in texts.tokens_between(at + start, at + end)}
-            if all(place and example["labels"][place] != IGNORED for place in places):
+            if all(place and example["labels"][place] != IGNORE_INDEX for place in places):
                 yield Probe(tuple(example["input_ids"][: max(places) + 1]), tuple(sorted(places)))

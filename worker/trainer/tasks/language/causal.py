@@ -55,7 +55,6 @@ from raflora.worker.trainer.tasks.language.asked_facts import asked_facts
 from raflora.worker.trainer.tasks.language.chat_templates import printed_date
 from raflora.worker.trainer.tasks.language.earlier_answers import EarlierAnswer, earlier_answers
 from raflora.worker.trainer.tasks.language.language_trainer import (
-    IGNORE_INDEX,
     LanguageCollator,
     LanguageTrainer,
     as_dataset,
@@ -67,6 +66,7 @@ from raflora.worker.trainer.tasks.language.language_trainer import (
 from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
 from raflora.worker.trainer.tasks.language.tokens import TokenizedRecord, Tokens
 from raflora.worker.trainer.tasks.task import (
+    IGNORE_INDEX,
     ModelError,
     Preparation,
     check_known,

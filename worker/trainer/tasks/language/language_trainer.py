@@ -1,9 +1,8 @@
 """trl's SFTTrainer with exact gradient accumulation, and its collator.
 
 The loss is the mean over all target tokens of a batch, regardless of the number of micro-batches. Large logit tensors
-are never materialized: trl's fused head computes each token's log-probability from the hidden states, and recomputes it
-in the backward pass. On a CPU, small ones are computed once, for the target tokens only, by the model's own loss, which
-is faster. A GPU always uses the fused head, so that a shorter text never needs more memory than the probe's example.
+are never materialized. On a GPU, trl's fused head computes each token's log-probability from the hidden states. On a
+CPU it would score every prompt and padding token, twice, so logit_tiles.py scores the targets instead.
 No telemetry is sent, and the model is restored afterwards.
 """
 
@@ -23,11 +22,17 @@ from trl.trainer import utils as trl_utils
 from trl.trainer.sft_config import SFTConfig
 from trl.trainer.sft_trainer import DataCollatorForLanguageModeling, SFTTrainer
 
+from raflora.worker.trainer.tasks.language.logit_tiles import (
+    LOGIT_BYTES,
+    MAX_LOGITS_BYTES,
+    head_on_targets,
+    scores_of_targets,
+    summed_loss,
+)
+from raflora.worker.trainer.tasks.task import IGNORE_INDEX
 from raflora.worker.trainer.tasks.trainers import OneDevice
 
-MAX_LOGITS_BYTES = 256 << 20  # per micro-batch on a CPU; computing the loss takes a few times as much
-LOGIT_BYTES = 4  # losses are computed in float32
-IGNORE_INDEX = -100  # the label of a token that is excluded from the loss, as everywhere in transformers
+TILED_DEVICES = ("cpu",)
 # The width of a tile of logits. With trl's 32,768, the backward pass of an 8B model copies 537 MB of its output layer
 # to float32, except on CUDA with a recent torch.
 TILE_WORDS = trl_utils._CHUNKED_LOGPROB_CHUNK_SIZE = 4096
@@ -35,6 +40,7 @@ type Batch = Mapping[str, torch.Tensor]  # right-padded, each [examples, tokens]
 # The fixed cost of a forward and backward pass, in tokens. A GPU waits for its kernels to be launched.
 CPU_PASS_TOKENS = 32
 GPU_PASS_TOKENS = 512
+_SHARED_PADDING = 0.3  # the cost of a padding token that the linear layers skip, over that of a real one
 
 
 class LanguageArguments(OneDevice, SFTConfig):
@@ -75,6 +81,7 @@ class LanguageTrainer(SFTTrainer):
     arguments_class = LanguageArguments
     loss_is_scaled_for_ga = True  # type: ignore[assignment] # scaled by the token count of the full batch
     extra_loss: Callable[[], torch.Tensor] | None = None  # depends only on the parameters; counted once per batch
+    shares_tokens = False  # whether shared_tokens.py is at work
 
     def __init__(
         self,
@@ -105,7 +112,6 @@ class LanguageTrainer(SFTTrainer):
             parameter.data = values
         # With DeepSpeed ZeRO-3, all processes must take the same code path even if their text lengths differ.
         self._is_sharded = any(hasattr(parameter, "ds_numel") for parameter in self._base.parameters())
-        self._vocabulary: int = self._base.config.get_text_config().vocab_size
         self.model_accepts_loss_kwargs = True  # makes the Trainer count the tokens of the full batch for any model
 
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: torch.device) -> Any:
@@ -122,27 +128,26 @@ class LanguageTrainer(SFTTrainer):
         # The processes of a group may share a sharded model, and must then make equally many passes.
         if not self._by_length or not is_padded_text(inputs) or (hasattr(self, "group") and self.group.size > 1):
             return step(model, inputs, num_items_in_batch)
-        return sum(step(model, part, num_items_in_batch) for part in cheapest_passes(inputs))
+        parts = cheapest_passes(inputs, shares_tokens=self.shares_tokens)
+        return sum(step(model, part, num_items_in_batch) for part in parts)
 
     def compute_loss(
-        self, model: Any, inputs: Any, return_outputs: bool = False, num_items_in_batch: Any = None
+        self,
+        model: Any,
+        inputs: Any,
+        return_outputs: bool = False,  # noqa: ARG002 # only the Trainer's own prediction_step asks for them
+        num_items_in_batch: Any = None,
     ) -> Any:
         """Return the micro-batch's share of the full batch's mean loss."""
-        fused_loss: Any = super().compute_loss
-        model_loss: Any = super(SFTTrainer, self).compute_loss
-        found: Any
-        if self._needs_fused_head(inputs["labels"]):
-            found = fused_loss(model, inputs, return_outputs, num_items_in_batch)
-        else:
-            with head_on_targets(self._base, inputs["labels"]) as labels:
-                found = model_loss(model, {**inputs, "labels": labels}, return_outputs, num_items_in_batch)
-        if self.extra_loss is None:
-            return found
-        loss, *outputs = found if return_outputs else (found,)
         tokens = inputs["labels"][:, 1:].ne(IGNORE_INDEX).sum()
-        share = 1.0 if num_items_in_batch is None else tokens / num_items_in_batch
-        loss = loss + share * self.extra_loss()
-        return (loss, *outputs) if return_outputs else loss
+        counted = tokens.clamp(min=1) if num_items_in_batch is None else num_items_in_batch
+        if self._uses_fused_head:
+            fused_loss: Any = super().compute_loss
+            loss = fused_loss(model, inputs, num_items_in_batch=num_items_in_batch)
+        else:
+            with self.accelerator.autocast():
+                loss = summed_loss(model, inputs) / counted
+        return loss if self.extra_loss is None else loss + tokens / counted * self.extra_loss()
 
     def prediction_step(
         self,
@@ -153,32 +158,19 @@ class LanguageTrainer(SFTTrainer):
     ) -> tuple[None, torch.Tensor, torch.Tensor]:
         """Return no loss and, for each example, [summed loss, correct tokens] and the number of target tokens."""
         inputs = self._prepare_inputs(inputs)
-        with torch.no_grad(), self.compute_loss_context_manager():
-            if self._needs_fused_head(inputs["labels"]):
+        is_target = inputs["labels"][:, 1:].ne(IGNORE_INDEX)
+        with torch.no_grad(), self.accelerator.autocast():
+            if self._uses_fused_head:
                 found = model(**inputs, fused_lm_head=True)
-                log_probs = found.log_probs.float()
-                is_right = found.is_top1.float()
-                loss_mask = found.label_mask
+                sums = torch.stack((-found.log_probs.float().sum(dim=1), found.is_top1.float().sum(dim=1)), dim=1)
             else:
-                log_probs, is_right, loss_mask = self._predict_unfused(model, inputs)
-        sums = torch.stack((-log_probs.sum(dim=1), is_right.sum(dim=1)), dim=1)
-        return None, sums, loss_mask.sum(dim=1)
+                scores = torch.stack(scores_of_targets(model, inputs), dim=1).float()
+                sums = torch.stack([own.sum(dim=0) for own in scores.split(is_target.sum(dim=1).tolist())])
+        return None, sums, is_target.sum(dim=1)
 
-    def _needs_fused_head(self, labels: torch.Tensor) -> bool:
-        return self._is_sharded or needs_tiles(labels.device, self._vocabulary * labels.numel())
-
-    def _predict_unfused(
-        self, model: Any, inputs: Mapping[str, Any]
-    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Return each next token's log-probability, top-1 flag and target flag. All are zero for non-target tokens."""
-        with head_on_targets(self._base, inputs["labels"]) as labels:
-            logits = model(**{name: inputs[name] for name in inputs if name != "labels"}).logits[0, :-1].float()
-        next_ones = labels[0, 1:]
-        loss_mask = inputs["labels"][:, 1:].ne(IGNORE_INDEX)
-        zeros = logits.new_zeros(loss_mask.shape)
-        log_probs = -functional.cross_entropy(logits, next_ones, reduction="none")
-        is_right = logits.argmax(dim=-1).eq(next_ones).float()
-        return zeros.masked_scatter(loss_mask, log_probs), zeros.masked_scatter(loss_mask, is_right), loss_mask
+    @property
+    def _uses_fused_head(self) -> bool:
+        return self._is_sharded or self.args.device.type not in TILED_DEVICES
 
     def close(self) -> None:
         """Restore the model to its state before this trainer was created."""
@@ -258,23 +250,6 @@ def text_log_probs(model: Any, base: Any, inputs: Mapping[str, Any]) -> torch.Te
     return -losses.new_zeros(loss_mask.shape).masked_scatter(loss_mask, losses).sum(dim=1)
 
 
-@contextmanager
-def head_on_targets(base: Any, labels: torch.Tensor) -> Iterator[torch.Tensor]:
-    """Temporarily feed the head a single row of only the states that precede a target token, and yield its labels.
-
-    A causal loss compares each position with the next label. The labels therefore start with an ignored label, and the
-    states end with an unused state.
-    """
-    comes_next = functional.pad(labels[:, 1:], (0, 1), value=IGNORE_INDEX).ne(IGNORE_INDEX)
-
-    def keep_targets(_head: Any, given: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
-        states, *rest = given
-        return torch.cat((states[comes_next], states[-1:, -1]))[None], *rest
-
-    with base.get_output_embeddings().register_forward_pre_hook(keep_targets):
-        yield functional.pad(labels[:, 1:][comes_next[:, :-1]], (1, 0), value=IGNORE_INDEX)[None]
-
-
 def is_padded_text(batch: Batch) -> bool:
     """Return whether the batch holds nothing but padded texts, unlike one that is packed or has images."""
     return batch.keys() == {"input_ids", "labels", "attention_mask"}
@@ -292,10 +267,13 @@ def sorted_batches(batches: Sequence[Batch], padding: Mapping[str, int]) -> list
     return [{name: values[rows, : int(lengths[rows[0]])] for name, values in whole.items()} for rows in parts]
 
 
-def cheapest_passes(batch: Batch) -> list[Batch]:
+def cheapest_passes(batch: Batch, *, shares_tokens: bool) -> list[Batch]:
     """Divide a sorted micro-batch wherever the padding that this saves costs more than another pass."""
     lengths = batch["attention_mask"].sum(dim=1).tolist()
-    fixed = CPU_PASS_TOKENS if batch["input_ids"].is_cpu else GPU_PASS_TOKENS
+    tokens = batch["input_ids"]
+    fixed = CPU_PASS_TOKENS if tokens.is_cpu else GPU_PASS_TOKENS
+    if shares_tokens:  # each pass computes the common beginning again
+        fixed = int((fixed + tokens.eq(tokens[0]).all(dim=0).cumprod(dim=0).sum()) / _SHARED_PADDING)
     best: list[tuple[int, list[int]]] = [(0, [0])]  # for the first n examples, the least cost and its boundaries
     for stop in range(1, len(lengths) + 1):
         cost, start = min((best[n][0] + fixed + (stop - n) * lengths[n], n) for n in range(stop))

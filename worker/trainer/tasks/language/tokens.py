@@ -24,11 +24,10 @@ from raflora.worker.trainer.tasks.language.chat_templates import (
     turn_marks,
 )
 from raflora.worker.trainer.tasks.language.coverage import Part, PlainConversations, best_coverage
-from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
 from raflora.worker.trainer.tasks.language.rendering import RenderedAnswer, render_answers
 from raflora.worker.trainer.tasks.language.replies import AnswerReader
 from raflora.worker.trainer.tasks.language.untrained_tokens import untrained_tokens
-from raflora.worker.trainer.tasks.task import ModelError
+from raflora.worker.trainer.tasks.task import IGNORE_INDEX, ModelError
 
 type Labeled = tuple[list[int], list[int]]  # token IDs, and labels of equal length
 

@@ -34,13 +34,8 @@ from raflora.worker.trainer.tasks.language.causal import (
     Limits,
     checked_limits,
 )
-from raflora.worker.trainer.tasks.language.language_trainer import (
-    IGNORE_INDEX,
-    LanguageCollator,
-    LanguageTrainer,
-    text_log_probs,
-)
-from raflora.worker.trainer.tasks.task import ModelError, Preparation
+from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator, LanguageTrainer, text_log_probs
+from raflora.worker.trainer.tasks.task import IGNORE_INDEX, ModelError, Preparation
 from raflora.worker.trainer.tasks.trainers import Prefetches
 from raflora.worker.trainer.tasks.vision.tokens import ImageTokens
 

@@ -15,9 +15,8 @@ from raflora.worker.data.records.conversations import Conversation, Instruction,
 from raflora.worker.data.records.turns import ASSISTANT, IMAGE_MARK, USER, Message, content_parts
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.language.chat_templates import REFUSALS, Template, with_fixed_date
-from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
 from raflora.worker.trainer.tasks.language.tokens import RenderedAnswers, TokenizedRecord, Tokens
-from raflora.worker.trainer.tasks.task import ModelError
+from raflora.worker.trainer.tasks.task import IGNORE_INDEX, ModelError
 from raflora.worker.trainer.tasks.vision.processor import PROCESSOR_ERRORS, ImagePrompt, VisionProcessor
 
 
