@@ -5,6 +5,7 @@ Except in the arm `real`, the run is simulated, and no identifier is replaced.
 
   clinics   three sites with 40 chats each train SmolLM2-135M-Instruct as it is published, at rank 16. A tenth is held
             out. An answer is right if it has the fact's values. The patients' numbers are asked as they were trained.
+  short     the clinics with the options that shorten the README's quickstart: ten blocks, and a global rank of 16.
   desks     three help desks with 45 chats each (help_desks.py) train the last ten blocks of that model, at rank 16.
             A question is asked by itself, and after a customer's name and number.
   lists     six sites with --facts prices, durations and rooms in all train the testbed (testbed.py), at their --ranks.
@@ -14,7 +15,7 @@ An arm is one of
 
   base                 no training
   default              what `raflora init` writes, with any words of testbed_runs.py, then each site's local pass
-  real                 the sites' own commands with no option but their ranks, 16, 8 and 4, and the desks' blocks.
+  real                 the sites' own commands with no option but their ranks, 16, 8 and 4, and the source's.
                        Its files stay beside the results, and a later run only scores them.
   alone RATE PASSES    each site with its own records and AdamW. A chat model has replay.
   pooled RATE PASSES   the same on one machine with all records
@@ -85,7 +86,7 @@ class _Study:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the arms, and print all results of the file."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--source", choices=("clinics", "desks", "lists"), default="lists")
+    parser.add_argument("--source", choices=("clinics", "short", "desks", "lists"), default="lists")
     parser.add_argument("--facts", type=int, default=180, help="of the lists, at all sites together")
     parser.add_argument("--wordings", type=int, default=invented_facts.TRAINED_WORDINGS, help="of each listed fact")
     parser.add_argument("--ranks", type=int, nargs="+", default=[GLOBAL_RANK], help="of the lists' sites, in turn")
@@ -97,8 +98,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     set_up_logs("text", "error")
     for seed in given.seeds:
         with TemporaryDirectory() as folder:
-            if given.source == "clinics":
-                setting, study = {"model": CHAT_MODEL, "facts": 18}, _clinics(seed)
+            if given.source in ("clinics", "short"):
+                setting, study = {"model": CHAT_MODEL, "facts": 18}, _clinics(seed, is_short=given.source == "short")
             elif given.source == "desks":
                 setting, study = {"model": CHAT_MODEL, "facts": 45}, _desks(seed)
             else:
@@ -225,7 +226,7 @@ def _lists(seed: int, given: argparse.Namespace, folder: Path) -> _Study:
     return _Study(bed, figures)
 
 
-def _clinics(seed: int) -> _Study:
+def _clinics(seed: int, *, is_short: bool) -> _Study:
     clinics = invented_facts.clinics(seed)
     chats: dict[str, list[dict[str, Any]]] = {}
     for record in clinics.chats:
@@ -233,7 +234,8 @@ def _clinics(seed: int) -> _Study:
     cut = round(HOLDOUT * len(clinics.chats) / len(chats))
     train = [own[cut:] for own in chats.values()]
     held_out = [own[:cut] for own in chats.values()]
-    bed, loaded = load_chats([*train, *held_out, *held_out], dict.fromkeys(chats, _CLINICS_RANK))
+    targets = [help_desks.LAST_BLOCKS if is_short else "all-linear"]
+    bed, loaded = load_chats([*train, *held_out, *held_out], dict.fromkeys(chats, _CLINICS_RANK), targets)
     chat = general_chat(loaded, tokenizer_in(loaded.folder))
     assert chat is not None
     general = RetentionCheck(loaded, chat, [*QUESTIONS, *UNSEEN])
@@ -255,7 +257,7 @@ def _clinics(seed: int) -> _Study:
             "wrong_facts": {each.text: wrong[each.text] for each in clinics.facts if each.text in wrong},
         }
 
-    return _Study(bed, figures, chats)
+    return _Study(bed, figures, chats, ["--target-modules", *targets, "--global-rank", "16"] if is_short else [])
 
 
 def _desks(seed: int) -> _Study:

@@ -13,7 +13,7 @@ import torch
 import transformers
 
 _CLASSIFIER = "openai/privacy-filter"
-_BATCH = 16
+_BATCH = 32
 
 
 def classify(records: list[Any]) -> None:

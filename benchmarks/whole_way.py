@@ -1,8 +1,8 @@
 """The CPU time and peak memory of every command from `init` to `chat`: `python -m benchmarks.whole_way`.
 
 Three help desks (help_desks.py) train the last ten blocks of SmolLM2-135M-Instruct at rank 16, in a real federation
-that makes 72 steps per site. Each step is a process on one thread, and its time includes its start. --scales 1 has 45
-chats per desk and 90 prompts. --scales 10 has ten times as many of both, and a tenth of the passes.
+that makes about 60 steps per site. Each step is a process on one thread, and its time includes its start. --scales 1 has 45
+chats per desk and 90 prompts. --scales 10 has ten times as many of both.
 
 A rival is a short program (plain_libraries.py) with the same model on the same input.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
@@ -26,7 +26,7 @@ from benchmarks.site_model_tables import CHAT_MODEL
 
 _SEED = 7
 _RANK = 16
-_PASSES = 12
+_PASSES = {1: 4, 10: 1.2}  # by scale; a pass over few records trains each of them three times
 _ANSWER_TOKENS = "64"
 _PLAIN = (sys.executable, str(Path(__file__).with_name("plain_libraries.py")))
 _IN_PYTHON = "import raflora; list(raflora.load({!r}, max_new_tokens={}).predict_file('prompts.jsonl'))"
@@ -35,7 +35,7 @@ _IN_PYTHON = "import raflora; list(raflora.load({!r}, max_new_tokens={}).predict
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the steps, and print all results of the file."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--scales", type=int, nargs="+", default=[1, 10])
+    parser.add_argument("--scales", type=int, nargs="+", choices=_PASSES, default=list(_PASSES))
     parser.add_argument("--steps", nargs="*", help="default: all")
     parser.add_argument("--results", type=Path, default=Path("runs/whole-way.jsonl"))
     given = parser.parse_args(arguments)
@@ -67,7 +67,7 @@ def _steps(folder: Path, scale: int) -> dict[str, Callable[[], Cost]]:
         "init": partial(_init, folder),
         "deidentify": partial(_deidentify, folder),
         "rival of deidentify": step(*_PLAIN, "classify", "chats.jsonl"),
-        "federation": partial(_federation, folder / "federation", sites, _PASSES / scale),
+        "federation": partial(_federation, folder / "federation", sites, _PASSES[scale]),
         "predict": step(*RAFLORA, "predict", state, *predicting),
         "predict in Python": step(sys.executable, "-c", _IN_PYTHON.format(state, _ANSWER_TOKENS)),
         "rival of predict": step(*_PLAIN, "generate", "prompts.jsonl", f"{state}/home", _ANSWER_TOKENS),

@@ -12,6 +12,8 @@ Exit codes are the same for every command:
 Commands are registered by import path and loaded on use, so `raflora status` never imports torch or SQLAlchemy.
 """
 
+import atexit
+import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -95,6 +97,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code. `arguments` defaults to `sys.argv[1:]`."""
     tokens = sys.argv[1:] if arguments is None else list(arguments)
     _never_fail_on_encoding()
+    atexit.register(gc.freeze)  # or Python scans the libraries' objects for a second before it exits
     try:
         if asks_for_help(app, tokens):
             print_help(app, tokens)

@@ -43,7 +43,7 @@ from raflora.v1 import admin_pb2
 from raflora.worker.adapter_files.layer_names import renamed, text_only_name
 from raflora.worker.adapter_files.peft_format import WEIGHTS_FILE, read_peft_folder
 from raflora.worker.agent.identifier_results import record_identifier_test, record_verdict
-from raflora.worker.agent.local_audit import Audit, Export, Order, measure_at_site
+from raflora.worker.agent.local_audit import Audit, Export, Order, audit_trainer, measure_at_site
 from raflora.worker.agent.personalization.history import TrainingHistory, read_history, with_opt_outs_of
 from raflora.worker.agent.personalization.site_model import changes_since, global_copy, site_model
 from raflora.worker.agent.positions import read_positions
@@ -52,6 +52,7 @@ from raflora.worker.agent.privacy.report import PrivacyReport, report_on
 from raflora.worker.agent.privacy.units import PrivacyUnit, unit_in
 from raflora.worker.agent.stored_texts import EXPOSED_FILE, RECITED_FILE, deleting_outdated_reports
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.agent.transport.downloads import SLICES, file_of
 from raflora.worker.config import DEFAULT_CLASSIFIER, WorkerConfig
 from raflora.worker.site_state import egress
@@ -133,8 +134,11 @@ async def audit(
     given, what = _export_in(adapter, past) if adapter else (None, _slice_title(folder, latest.adapter.digest))
     settings = _settings_to_test(adapter, folder, past, asked)
     with deleting_outdated_reports(folder, settings.data):
-        beside = await _test_own_model(own, _settings_to_test(own, folder, past, asked), past, options) if own else None
-        found = await _measure(settings, past, Order(what, given, options.detectors()))
+        async with audit_trainer(settings) as trainer:
+            beside = None
+            if own:
+                beside = await _test_own_model(trainer, own, _settings_to_test(own, folder, past, asked), past, options)
+            found = await _measure(trainer, settings, past, Order(what, given, options.detectors()))
         if found.measured is None and found.recitation is None:
             return _without_verdict(_DATA_CHANGED, format)
         is_site_model = adapter is not None and read_origin(adapter).is_site_model
@@ -159,12 +163,12 @@ def _settings_to_test(
 
 
 async def _test_own_model(
-    folder: Path, settings: WorkerConfig, past: TrainingHistory, options: SearchOptions
+    trainer: TrainerProcess, folder: Path, settings: WorkerConfig, past: TrainingHistory, options: SearchOptions
 ) -> tuple[Verdict, str]:
     """Return the verdict on the site's own model, and the line that states it."""
     given, what = _export_in(folder, past)
     writes_text = task_spec(past.federation.load.order.task).writes_text
-    found = await _measure(settings, past, Order(what, given, options.detectors(), compares=not writes_text))
+    found = await _measure(trainer, settings, past, Order(what, given, options.detectors(), compares=not writes_text))
     verdict = found.findings.verdict
     return verdict, f"Also tested: {what}: {verdict}. For its report, add --adapter {shlex.quote(str(folder))}"
 
@@ -240,11 +244,12 @@ def _slice_title(state_dir: Path, name: str) -> str:
     return f"the latest slice, {digest_of_file(path) if path.exists() else name}"
 
 
-async def _measure(settings: WorkerConfig, past: TrainingHistory, order: Order) -> Audit:
+async def _measure(trainer: TrainerProcess, settings: WorkerConfig, past: TrainingHistory, order: Order) -> Audit:
     try:
         with Progress(console=stderr_console(), transient=True) as progress:
             bar = progress.add_task("testing for leakage", total=None)
             found = await measure_at_site(
+                trainer,
                 settings,
                 past,
                 order,

@@ -45,7 +45,6 @@ from raflora.worker.site_state.split_rule import read_rule
 if TYPE_CHECKING:
     from raflora.worker.prediction.predictor import Inference, Predictor
 
-DEFAULT_BATCH_SIZE = 32
 _PLACEHOLDERS = {"text_pair_column": "text_pair", "context_column": "context"}  # for inputs without a default column
 # The settings that an export without a record of its preprocessing leaves open, by task.
 _UNRECORDED = {
@@ -75,7 +74,7 @@ def load(
     revision: str | None = None,
     device: str = "auto",
     dtype: str = "auto",
-    batch_size: int = DEFAULT_BATCH_SIZE,
+    batch_size: int | None = None,
     max_new_tokens: int | None = None,
     data: Mapping[str, Any] | None = None,
     offline: bool = False,
@@ -88,7 +87,7 @@ def load(
         revision: The base model's Hub revision.
         device: "cpu", "cuda", "cuda:1" and so on. "auto" uses a GPU if there is one.
         dtype: "float32", "bfloat16" or "float16". "auto" uses float32 on a CPU.
-        batch_size: The number of records per forward pass.
+        batch_size: The number of records per forward pass. Default: 32, or more for a small language model.
         max_new_tokens: A language model's longest answer. Default: 256, or more after training on longer ones.
         data: Keys of a worker's `[data]` section, such as `text_column`. They override the export's preprocessing.
         offline: Whether to use only local files.
@@ -106,7 +105,7 @@ def load(
         >>> model.predict("a good film").label in model.labels
         True
     """
-    if batch_size < 1 or (max_new_tokens is not None and max_new_tokens < 1):
+    if any(each is not None and each < 1 for each in (batch_size, max_new_tokens)):
         raise ConfigError(f"batch_size {batch_size} and max_new_tokens {max_new_tokens}: each must be at least 1")
     export = read_export(adapter_in(Path(adapter).expanduser()), data or {})
     given: Any = dtype  # validated with the other settings
@@ -255,7 +254,9 @@ def _with_only_text(rows: Sequence[Row], export: Export) -> Export:
     return replace(export, config=config.model_copy(update={"text_column": texts[0]}), notes=(*export.notes, note))
 
 
-def inference_of(export: Export, base: BaseModelOptions, *, batch_size: int, max_new_tokens: int | None) -> Inference:
+def inference_of(
+    export: Export, base: BaseModelOptions, *, batch_size: int | None, max_new_tokens: int | None
+) -> Inference:
     """Find and verify the export's base model, without loading it. Raises ConfigError or ModelError."""
     folder = export.folder
     origin = export.origin

@@ -11,7 +11,6 @@ from cyclopts.types import PositiveInt
 from raflora.cli.prediction.answer_report import answer_report
 from raflora.cli.prediction.comparing import report_comparison
 from raflora.cli.prediction.loading import (
-    DEFAULT_BATCH_SIZE,
     Export,
     data_settings,
     inference_of,
@@ -52,8 +51,8 @@ class PredictionOptions:
     """A worker's settings file, whose [data] columns, preprocessing and base model are used."""
     set_: Annotated[tuple[str, ...], Parameter(name="--set")] = ()
     """A key of [data], such as data.text_column=note or data.label_column=diagnosis. Repeatable."""
-    batch_size: PositiveInt = DEFAULT_BATCH_SIZE
-    """The number of records per forward pass."""
+    batch_size: PositiveInt | None = None
+    """The number of records per forward pass. Default: 32, or more for a small language model."""
     max_new_tokens: PositiveInt | None = None
     """A language model's longest answer. Default: 256, or more if the model was trained on longer ones."""
     match: Literal["exact", "last-number"] = "exact"

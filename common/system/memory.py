@@ -51,4 +51,7 @@ def paused_collection() -> Iterator[None]:
     try:
         yield
     finally:
+        if not gc.get_freeze_count():  # this moves the new objects to the oldest generation, without a scan
+            gc.freeze()
+            gc.unfreeze()
         gc.enable()

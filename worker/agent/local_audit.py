@@ -1,6 +1,8 @@
 """A leakage test on the site's own command, in a trainer of its own. It needs no coordinator, and sends nothing."""
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -77,8 +79,18 @@ class Audit:
         return replace(self.comparison, verdict=Verdict.INCOMPLETE) if is_incomplete else self.comparison
 
 
+@asynccontextmanager
+async def audit_trainer(config: WorkerConfig) -> AsyncIterator[TrainerProcess]:
+    """Yield a trainer for any number of tests. It loads the model again only for other data."""
+    trainer = TrainerProcess(config.policy.max_task_seconds, launch=config.launch, turns=DeviceScheduler(config))
+    try:
+        yield trainer
+    finally:
+        await trainer.stop()
+
+
 async def measure_at_site(
-    settings: WorkerConfig, past: TrainingHistory, order: Order, on_progress: OnProgress
+    trainer: TrainerProcess, settings: WorkerConfig, past: TrainingHistory, order: Order, on_progress: OnProgress
 ) -> Audit:
     """Test an adapter on the splits of the site's training. Raises ConfigError, TaskFailed or TrainerDied."""
     state_dir = settings.state_dir
@@ -86,33 +98,29 @@ async def measure_at_site(
         raise ConfigError("a leakage test needs each record's loss, which a custom training script does not report")
     data = settings.data.model_copy(update={"packing": False})
     config = settings.model_copy(update={"data": data})
-    trainer = TrainerProcess(config.policy.max_task_seconds, launch=config.launch, turns=DeviceScheduler(config))
-    try:
-        loaded = await load_as_trained(
-            trainer, replace(past.federation.load, config_json=config.model_dump_json(), uses_replay=False), config
-        )
-        with TemporaryDirectory(dir=state_dir) as scratch:
-            if order.given is None:
-                located = PersonalizationContext(config, trainer, loaded, past).newest
-            else:
-                located = await asyncio.to_thread(_written, order.given, Path(scratch, "adapter.safetensors"))
-            found = Audit(sum(loaded.num_groups), None)
-            if task_spec(past.federation.load.order.task).writes_text:
-                request = AskIdentifiers(located, str(state_dir / RECITATION_FILE), detectors=order.detectors)
-                asked = await ask_identifiers(trainer, request, order.title, on_progress)
-                found = replace(found, recitation=replace(asked, is_slice=order.given is None))
-            if not order.compares or (found.recitation is None and read_rule(state_dir).changed_digest):
-                return found
-            path = Path(scratch, MEASUREMENTS_FILE)
-            try:
-                await trainer.collect(Collect(located, str(path), 1, LEAKAGE, detectors=order.detectors), on_progress)
-            except TaskFailed as error:
-                if found.recitation is None or error.word != DataError.reason:
-                    raise
-                return replace(found, why_unmeasured=str(error))
-            return replace(found, measured=take_measurements(path))
-    finally:
-        await trainer.stop()
+    loaded = await load_as_trained(
+        trainer, replace(past.federation.load, config_json=config.model_dump_json(), uses_replay=False), config
+    )
+    with TemporaryDirectory(dir=state_dir) as scratch:
+        if order.given is None:
+            located = PersonalizationContext(config, trainer, loaded, past).newest
+        else:
+            located = await asyncio.to_thread(_written, order.given, Path(scratch, "adapter.safetensors"))
+        found = Audit(sum(loaded.num_groups), None)
+        if task_spec(past.federation.load.order.task).writes_text:
+            request = AskIdentifiers(located, str(state_dir / RECITATION_FILE), detectors=order.detectors)
+            asked = await ask_identifiers(trainer, request, order.title, on_progress)
+            found = replace(found, recitation=replace(asked, is_slice=order.given is None))
+        if not order.compares or (found.recitation is None and read_rule(state_dir).changed_digest):
+            return found
+        path = Path(scratch, MEASUREMENTS_FILE)
+        try:
+            await trainer.collect(Collect(located, str(path), 1, LEAKAGE, detectors=order.detectors), on_progress)
+        except TaskFailed as error:
+            if found.recitation is None or error.word != DataError.reason:
+                raise
+            return replace(found, why_unmeasured=str(error))
+        return replace(found, measured=take_measurements(path))
 
 
 def _written(given: Export, file: Path) -> Evaluate:

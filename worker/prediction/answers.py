@@ -30,6 +30,7 @@ from raflora.worker.trainer.measuring.generation import (
     DecodingOptions,
     LanguageModel,
     PromptedAnswer,
+    answers_at_once,
     generate_answers,
 )
 from raflora.worker.trainer.tasks.language.earlier_answers import EarlierAnswer, earlier_answers
@@ -176,8 +177,11 @@ def decoding_options(
 class AnswerWriter:
     """A loaded language model."""
 
-    def __init__(self, model: InferenceModel, records: AnswerRecords, max_new_tokens: int | None) -> None:
+    def __init__(
+        self, model: InferenceModel, records: AnswerRecords, max_new_tokens: int | None, *, grows_batches: bool = False
+    ) -> None:
         """Raises ConfigError if the answers would leave no room for a prompt."""
+        self._grows_batches = grows_batches
         self._model = model
         self._records = records
         self._options = decoding_options(model, records.tokens, max_new_tokens, usual=records.defaults.max_new_tokens)
@@ -213,11 +217,12 @@ class AnswerWriter:
                 tally.add(AnsweredRecord(accepted, _whole_text(answer), earlier=earlier))
 
     def _generate(self, prompts: Sequence[Sequence[int]], references: Sequence[str], batch_size: int) -> list[Answer]:
+        longest = max(map(len, prompts), default=0) + self._options.max_new_tokens
         return generate_answers(
             self._model,
             prompts,
             writer=self._options,
-            batch=batch_size,
+            batch=answers_at_once(self._model, longest, batch_size) if self._grows_batches else batch_size,
             report=lambda *_: None,
             references=references,
             cuts=self.cuts,

@@ -19,8 +19,8 @@ from raflora.worker.trainer.measuring.generation import (
     log_likelihoods,
 )
 from raflora.worker.trainer.modes import adapters_off
+from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.tasks.task import ModelError, longest_input
-from raflora.worker.trainer.training import Report
 
 
 @dataclass(frozen=True)

@@ -27,6 +27,7 @@ from raflora.worker.trainer.model.base_model import (
     not_under,
     resolve_folder,
 )
+from raflora.worker.trainer.model.lora_dispatch import without_needless_imports
 from raflora.worker.trainer.model.merge import check_taken
 from raflora.worker.trainer.model.precision import with_gpu_dtype
 from raflora.worker.trainer.modes import is_quantized
@@ -124,9 +125,10 @@ def logits_of(model: InferenceModel, batch: Mapping[str, Any]) -> NDArray[np.flo
 def _with_adapter(base: Any, adapter: Path, *, is_switchable: bool) -> Any:
     # `evaluation_mode` finds the device and the dtype through a trainable parameter, so there must be one.
     try:
-        live = PeftModel.from_pretrained(
-            base, str(adapter), torch_device="cpu", is_trainable=True, strict_adapter_check="ignore"
-        )
+        with without_needless_imports(base):
+            live = PeftModel.from_pretrained(
+                base, str(adapter), torch_device="cpu", is_trainable=True, strict_adapter_check="ignore"
+            )
     except (RuntimeError, ValueError, KeyError, SafetensorError) as error:
         raise AdapterMismatch(f"{adapter}: PEFT cannot apply it to the base model: {error}") from None
     check_taken(live, adapter)

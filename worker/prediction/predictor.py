@@ -25,7 +25,6 @@ from raflora.worker.data.loading import columns_of
 from raflora.worker.data.records.answers import options_in
 from raflora.worker.data.records.image_records import CallerRow
 from raflora.worker.data.records.labels import Labels
-from raflora.worker.prediction.classes import Classifier, ClassRecords
 from raflora.worker.prediction.compared import ComparedRecord
 from raflora.worker.prediction.model import ExportedModel, InferenceModel, load_for_inference, verified_folder
 from raflora.worker.prediction.records import (
@@ -37,14 +36,13 @@ from raflora.worker.prediction.records import (
     warn_unread_files,
 )
 from raflora.worker.prediction.tally import AnswerTally, ClassTally, EntityTally, TermTally
-from raflora.worker.prediction.texts import TextRecords, TextWriter
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions
 from raflora.worker.trainer.model.base_model import checkpoint_labels
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.predictions import Prediction
-from raflora.worker.trainer.tasks.registry import task_named
+from raflora.worker.trainer.tasks.registry import checked_name, task_named
 from raflora.worker.trainer.tasks.task import ModelError, tokenizer_in
 
 if TYPE_CHECKING:
@@ -55,6 +53,7 @@ Tally = ClassTally | EntityTally | AnswerTally | TermTally
 # Batches per window. A window is sorted by length, which saves padding. Images have one size and take much memory.
 _WINDOWS = {Input.IMAGE: 1, Input.AUDIO: 1, Input.PROMPT: 4}
 _TEXT_WINDOW = 32
+_BATCH_SIZE = 32
 
 
 class TaskModel(Protocol):
@@ -68,14 +67,15 @@ class Inference:
     """An export with verified weights, which are loaded on first use so that records can be checked before."""
 
     def __init__(
-        self, exported: ExportedModel, config: DataConfig, *, batch_size: int, max_new_tokens: int | None = None
+        self, exported: ExportedModel, config: DataConfig, *, batch_size: int | None, max_new_tokens: int | None = None
     ) -> None:
         """Raises ModelError if the base model is not the export's."""
-        self.task = task_named(exported.task).name
+        self.task = checked_name(exported.task)
         self.config = config
         self.spec = task_spec(self.task)
         self._exported = exported
-        self._batch_size = batch_size
+        self._batch_size = batch_size or _BATCH_SIZE
+        self._grows_batches = batch_size is None
         self._max_new_tokens = max_new_tokens
         self._folder = verified_folder(exported)
         self.labels = exported.labels or (checkpoint_labels(self._folder) if self.spec.has_head else ())
@@ -91,7 +91,7 @@ class Inference:
 
     @cached_property
     def records(self) -> TaskRecords:
-        """The task's view of a record. The modules of NER and of language models take seconds to import."""
+        """The task's view of a record. Each task's modules take up to a second to import."""
         defaults = self._exported.prompting.defaults
         if self.spec.is_vision_language:
             from raflora.worker.prediction.answers import ImageAnswerRecords  # noqa: PLC0415
@@ -114,7 +114,11 @@ class Inference:
             preparation = EntityPreparation(tokenizer, longest, Labels(self.labels), self.config)
             return EntityRecords(preparation, self.labels, self.config)
         if self.spec.is_encoder_decoder:
+            from raflora.worker.prediction.texts import TextRecords  # noqa: PLC0415
+
             return TextRecords(self.task, self.config, self.labels)
+        from raflora.worker.prediction.classes import ClassRecords  # noqa: PLC0415
+
         return ClassRecords(self.task, self.labels, self.config)
 
     @cached_property
@@ -125,14 +129,18 @@ class Inference:
         if self.spec.is_language_model:
             from raflora.worker.prediction.answers import AnswerWriter  # noqa: PLC0415
 
-            return AnswerWriter(loaded, records, self._max_new_tokens)
+            return AnswerWriter(loaded, records, self._max_new_tokens, grows_batches=self._grows_batches)
         if self.spec.target is Target.TAGS:
             from raflora.worker.prediction.entities import EntityFinder  # noqa: PLC0415
 
             preparation: Any = task_named(self.task).prepare(self._folder, loaded.base, self.labels, self.config)
             return EntityFinder(loaded, records, preparation)
         if self.spec.is_encoder_decoder:
+            from raflora.worker.prediction.texts import TextWriter  # noqa: PLC0415
+
             return TextWriter(loaded, records, self.labels, self._max_new_tokens)
+        from raflora.worker.prediction.classes import Classifier  # noqa: PLC0415
+
         return Classifier(loaded, records)
 
     def rows_in(self, path: Path) -> Iterator[Row]:
@@ -144,18 +152,21 @@ class Inference:
 
     def new_tally(self, match: str) -> Tally:
         """Return an empty tally of the task's metrics."""
-        records = self.records
-        if isinstance(records, ClassRecords):
-            return records.new_tally()
-        if isinstance(records, TextRecords):
+        records: Any = self.records
+        if self.spec.is_language_model:
+            return AnswerTally(match)
+        if self.spec.target is Target.TAGS:
+            return EntityTally(len(entity_types(self.labels)))
+        if self.spec.is_encoder_decoder:
             return TermTally(lambda terms: records.task.text_scores(terms).others, records.reference)
-        return AnswerTally(match) if self.spec.is_language_model else EntityTally(len(entity_types(self.labels)))
+        tally: ClassTally = records.new_tally()
+        return tally
 
     def run(self, rows: Iterable[Row], tally: Tally | None = None) -> Iterator[tuple[Row, Prediction | None]]:
         """Yield each checked record with its prediction, or with None if it is skipped. Raises DataError."""
         model = self.model
         yield from self._in_windows(rows, lambda kept: model.predict(kept, self._batch_size, tally))
-        if isinstance(model, Classifier):
+        if hasattr(model, "warn_truncated"):
             model.warn_truncated()
         elif isinstance(cuts := getattr(model, "cuts", None), CutTexts):
             cuts.warn()

@@ -13,11 +13,11 @@ from raflora.worker.prediction.comparison import Question, compare_answers, ques
 from raflora.worker.prediction.comparison_page import comparison_page
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.task import Preparation, longest_input, tokenizer_in
 from raflora.worker.trainer.tasks.vision.image_text import ImageTextPreparation
 from raflora.worker.trainer.tasks.vision.tokens import ImageTokens
-from raflora.worker.trainer.training import Report
 
 _FEWEST_NEW_TOKENS = 32
 _CONTINUED_CHARACTERS = 1000  # of a plain text, whose first half is the prompt

@@ -34,11 +34,12 @@ from raflora.worker.trainer.general_chat import general_chat
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter
 from raflora.worker.trainer.model.base_model import DIGEST_FILE, device_of
 from raflora.worker.trainer.out_of_memory import failing_in_time, free_memory
+from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.replay_step import Conversations
 from raflora.worker.trainer.tasks.language.language_trainer import needs_tiles
 from raflora.worker.trainer.tasks.language.logit_tiles import LOGIT_BYTES, MAX_LOGITS_BYTES
 from raflora.worker.trainer.tasks.task import Collator, length_limit, longest_input, num_embeddings, tokenizer_in
-from raflora.worker.trainer.training import Report, TrainingOptions, train
+from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import DryRun, ModelOrder, Privacy
 
 WARM_UP_STEPS = 2  # the first step allocates memory, and the second may still select kernels

@@ -21,6 +21,7 @@ PROGRESS_SECONDS = 0.2  # minimum interval between progress reports
 MAX_WAITING_REQUESTS = 4  # the agent sends one request at a time, so a longer queue indicates a bug
 
 SendAnswer = Callable[[Answer], None]
+Report = Callable[[int, int, float], None]  # (step, total_steps, train_loss); raising an exception aborts the work
 
 
 class Stopped(RafloraError):

@@ -9,8 +9,9 @@ from raflora.common.lora.remainder import Remainder
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.data.loading import Example
 from raflora.worker.trainer.model.adapter import AdaptedModel, read_update, write_adapter
+from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.tasks.task import Collator
-from raflora.worker.trainer.training import Report, TrainingOptions, WorkOutcome
+from raflora.worker.trainer.training import TrainingOptions, WorkOutcome
 
 
 @dataclass(frozen=True)

@@ -48,14 +48,13 @@ from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
 from raflora.worker.trainer.optim.muon import Whitening
 from raflora.worker.trainer.optim.step import StepOptions, muon_steps
 from raflora.worker.trainer.out_of_memory import largest_divisor
+from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.replay_step import Conversations, ReplayStep
 from raflora.worker.trainer.tasks.task import Collator, subset_of
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
 from raflora.worker.trainer_protocol import Diverged
 
 MAX_SEED = 1 << 32  # numpy's limit
-
-Report = Callable[[int, int, float], None]  # (step, total_steps, train_loss); raising an exception aborts the work
 
 
 @dataclass(frozen=True)

@@ -31,9 +31,9 @@ from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.core import live_cores
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.modes import evaluation_mode
+from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.record_digest import digest_of_records
 from raflora.worker.trainer.tasks.task import Collator
-from raflora.worker.trainer.training import Report
 
 SUM_BATCH = 32  # examples at a time, unless a site says otherwise
 

@@ -24,8 +24,9 @@ from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate, example_g
 from raflora.worker.trainer.dp.trial import needs_single_examples
 from raflora.worker.trainer.model.adapter import AdaptedModel, set_dropout
 from raflora.worker.trainer.optim.adapter_muon import adamw_shares
+from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.tasks.task import Collator
-from raflora.worker.trainer.training import Report, TrainingOptions, WorkOutcome, check_finite, frozen_by_plan, train
+from raflora.worker.trainer.training import TrainingOptions, WorkOutcome, check_finite, frozen_by_plan, train
 from raflora.worker.trainer_protocol import Privacy
 
 

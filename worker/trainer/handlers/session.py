@@ -67,7 +67,7 @@ class Session:
     @property
     def answer_batch(self) -> int:
         """The number of answers with which `generating` starts."""
-        return first_answer_batch(self.model.device)
+        return first_answer_batch(self.model, self.config.data.max_length)
 
     @property
     def evaluation_batch(self) -> int:
@@ -137,7 +137,7 @@ class Session:
         self.replay = self.fit(
             MicroBatch(halvings=self.halvings),
             partial(source.stored_in, self.config.state_dir),
-            batch_size=max(BATCH, self.answer_batch),
+            batch_size=BATCH if self.model.device.type == "cpu" else self.answer_batch,
             doing="writing conversations for replay",
         )
         self.replay_source = None

@@ -17,8 +17,8 @@ from raflora.worker.scoring.grading import Accepted
 from raflora.worker.scoring.totals import AnsweredRecord, as_records, bounded_totals, exact_totals
 from raflora.worker.trainer.measuring.evaluation import SupportsAnswers, TestData, WrongMethod
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, LanguageModel, generate
+from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.tasks.task import longest_input
-from raflora.worker.trainer.training import Report
 from raflora.worker.trainer_protocol import ScoreAnswers
 
 _FEWEST_NEW_TOKENS = 16

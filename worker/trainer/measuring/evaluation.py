@@ -45,6 +45,7 @@ from raflora.worker.trainer.measuring.generation import (
 )
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import evaluation_mode
+from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.tasks.classification import ScoredTask
 from raflora.worker.trainer.tasks.record_scores import (
     Numbers,
@@ -57,7 +58,7 @@ from raflora.worker.trainer.tasks.record_scores import (
 )
 from raflora.worker.trainer.tasks.seq2seq import accepted_in
 from raflora.worker.trainer.tasks.task import Collator, Preparation, first_output, longest_input, subset_of
-from raflora.worker.trainer.training import Report, WorkOutcome, evaluate
+from raflora.worker.trainer.training import WorkOutcome, evaluate
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, Diverged, Evaluated, EvaluationPlan
 
 log = structlog.get_logger()

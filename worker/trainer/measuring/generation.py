@@ -16,17 +16,22 @@ from transformers import GenerationConfig, StoppingCriteria, StoppingCriteriaLis
 
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.attributes import override_attributes
+from raflora.worker.trainer.model.finished_rows import without_finished_rows
+from raflora.worker.trainer.model.needed_tokens import DECODERS
 from raflora.worker.trainer.model.shared_tokens import shared_tokens
-from raflora.worker.trainer.modes import evaluation_mode
+from raflora.worker.trainer.modes import computing_dtype, evaluation_mode
+from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.tasks.language.replies import Answer, AnswerReader
 from raflora.worker.trainer.tasks.task import longest_input
 from raflora.worker.trainer.tasks.vision.processor import ImagePrompt, image_inputs
-from raflora.worker.trainer.training import Report
 
 Tokens = Sequence[int]
 # Every new token reads all weights, whatever the batch, and no activations are kept for a backward pass.
 _CPU_ANSWERS = 16
 _GPU_ANSWERS = 64
+_MOST_ANSWERS = 128
+_BATCH_BYTES = 1 << 30  # if every text had the most tokens
+_PROMPT_COPIES = 4  # of a feed-forward layer's activations, while the prompts are read
 _START_TOKENS = 4  # with which a decoder begins, at most
 # A checkpoint's start tokens are kept, but not the lengths and penalties that suited its earlier task.
 _GREEDY = {"do_sample": False, "num_beams": 1, "min_length": 0, "no_repeat_ngram_size": 0, "repetition_penalty": 1.0}
@@ -100,9 +105,20 @@ class CutTexts:
             )
 
 
-def first_answer_batch(device: torch.device) -> int:
+def answers_at_once(model: LanguageModel, num_tokens: int, fewest: int = _CPU_ANSWERS) -> int:
+    """Return the batch for texts of so many tokens with their answers. It exceeds `fewest` where that is cheap."""
+    config = model.base.config
+    if config.model_type not in DECODERS:
+        return fewest
+    head_size = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
+    cached = 2 * config.num_hidden_layers * config.num_key_value_heads * head_size
+    token_bytes: int = (cached + _PROMPT_COPIES * config.intermediate_size) * computing_dtype(model.live).itemsize
+    return max(fewest, min(_MOST_ANSWERS, _BATCH_BYTES // (token_bytes * num_tokens)))
+
+
+def first_answer_batch(model: LanguageModel, max_length: int) -> int:
     """Return how many answers a worker generates at once until memory runs out, whatever its training micro-batch."""
-    return _CPU_ANSWERS if device.type == "cpu" else _GPU_ANSWERS
+    return answers_at_once(model, max_length) if model.device.type == "cpu" else _GPU_ANSWERS
 
 
 def generate(model: LanguageModel, prompts: Sequence[Tokens], **options: Any) -> list[str]:
@@ -151,14 +167,15 @@ def generate_answers(
             criteria = StoppingCriteriaList([_TokenCallback(partial(report, done, len(batches), 0.0))])
             if writer.on_tokens is not None:
                 criteria.append(_streaming(writer.on_tokens, ends))
-            out = model.base.generate(
-                input_ids=ids,
-                attention_mask=mask,
-                **image_inputs([prompts[n] for n in numbers], ids),
-                generation_config=settings,
-                stopping_criteria=criteria,
-                synced_gpus=False,  # each process of a group has different prompts
-            )
+            with without_finished_rows(model.base, ends):
+                out = model.base.generate(
+                    input_ids=ids,
+                    attention_mask=mask,
+                    **image_inputs([prompts[n] for n in numbers], ids),
+                    generation_config=settings,
+                    stopping_criteria=criteria,
+                    synced_gpus=False,  # each process of a group has different prompts
+                )
             for number, tokens in zip(numbers, out[:, ids.shape[1] :].tolist(), strict=True):
                 outputs[number] = read_answer(_until(tokens, ends), prompts[number])
                 were_cut[number] = len(_until(tokens, ends)) == max_new_tokens

@@ -20,8 +20,8 @@ from raflora.worker.trainer.distributed.group_training import part_of
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.frozen_head import output_module
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
+from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.tasks.task import Collator
-from raflora.worker.trainer.training import Report
 
 
 def collect_statistics(

@@ -23,9 +23,9 @@ from raflora.worker.deidentification.values import Earlier, Value, occurrences_i
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.site_state.recitation import Recitation, Standing
 from raflora.worker.trainer.measuring.example_texts import ExampleReader, ExampleText
+from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.site_identifiers import SiteIdentifiers
 from raflora.worker.trainer.tasks.task import Preparation
-from raflora.worker.trainer.training import Report
 from raflora.worker.trainer_protocol import Detectors
 
 FEW_PERSONS = 5  # what more persons' records share is no secret of one

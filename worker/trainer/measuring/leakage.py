@@ -27,8 +27,8 @@ from raflora.worker.trainer.measuring.identifier_search import FEW_PERSONS
 from raflora.worker.trainer.measuring.recitation import TEXT_BATCH, target_scores
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
+from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.tasks.task import Collator, subset_of, tokenizer_in
-from raflora.worker.trainer.training import Report
 
 _RARE = -log(1e-9)  # the base model's loss for a passage that it would never guess
 _GRAM = 3  # a token counts toward that only if few persons have the sequence of this length that it ends

@@ -23,7 +23,7 @@ from raflora.worker.deidentification.report import kinds_in_words
 from raflora.worker.deidentification.targets import Target
 from raflora.worker.site_state.recitation import Recitation, Recited, Standing
 from raflora.worker.trainer.measuring.example_texts import ExampleReader
-from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate
+from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, answers_at_once, generate
 from raflora.worker.trainer.measuring.identifier_search import Case, Cases, Pace, Personal, find_cases
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
@@ -32,7 +32,6 @@ from raflora.worker.trainer.tasks.language.logit_tiles import scores_of_targets
 from raflora.worker.trainer.tasks.task import IGNORE_INDEX, Preparation, longest_input, tokenizer_in
 
 TEXT_BATCH = 4  # the logits over a whole vocabulary are large
-_ANSWERS_PER_TEXT = 4  # a generated answer keeps the logits of only one token
 _MAX_QUESTIONS = 256
 _MAX_NEW_TOKENS = 128
 _SPARE_TOKENS = 16  # for another wording of the answer
@@ -96,8 +95,9 @@ def measure_recitation(
     spec = task_spec(model.task.name)
     questions = _questions(test, cases[:done]) if spec.is_language_model and not spec.is_vision_language else []
     num_asked = 0
+    longest = max((len(one.prompt) + _answer_limit(one) for one in questions), default=1)
     with suppress(_TimeIsUpError):
-        for some in batched(questions, _ANSWERS_PER_TEXT * batch_size):
+        for some in batched(questions, answers_at_once(model, longest) * batch_size // TEXT_BATCH):
             _ask(test, some)
             num_asked += len(some)
     recited = {key: one for key, one in test.recited.items() if key not in test.known_to_base}
@@ -243,8 +243,12 @@ def _answers(test: _Test, questions: Sequence[_Question]) -> list[str]:
     check_time(0, 1, 0.0)
     tokenizer = test.reader.tokenizer
     longest = longest_input(test.model.base)
-    limit = min(max(one.num_tokens for one in questions) + _SPARE_TOKENS, _MAX_NEW_TOKENS, longest // 2)
+    limit = min(max(map(_answer_limit, questions)), longest // 2)
     writer = DecodingOptions(tokenizer, limit, getattr(test.preparation, "ends", [tokenizer.eos_token_id]))
     prompts = [one.prompt[limit - longest :] for one in questions]
     cuts = CutTexts(is_deferred=True)
     return generate(test.model, prompts, writer=writer, batch=len(prompts), report=check_time, cuts=cuts)
+
+
+def _answer_limit(question: _Question) -> int:
+    return min(question.num_tokens + _SPARE_TOKENS, _MAX_NEW_TOKENS)

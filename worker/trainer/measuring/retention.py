@@ -7,7 +7,7 @@ from raflora.worker.scoring.general_questions import MAX_NEW_TOKENS, QUESTIONS, 
 from raflora.worker.trainer.general_chat import GeneralChat
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, LanguageModel, generate
 from raflora.worker.trainer.modes import adapters_off
-from raflora.worker.trainer.training import Report
+from raflora.worker.trainer.progress import Report
 
 BATCH = 64  # all questions at once, since every new token of a batch reads all weights
 

@@ -47,6 +47,7 @@ from raflora.worker.trainer.model.core import live_cores, put_core
 from raflora.worker.trainer.model.core_with_slice import CoreBeside, Removable, freeze_cores, set_drift, trained_cores
 from raflora.worker.trainer.model.frozen_states import FrozenStates
 from raflora.worker.trainer.model.host_factors import HostFactor
+from raflora.worker.trainer.model.lora_dispatch import without_needless_imports
 from raflora.worker.trainer.model.placement import place_offloaded
 from raflora.worker.trainer.model.precision import overflows, with_gpu_dtype
 from raflora.worker.trainer.model.remainder import add_remainder
@@ -200,7 +201,8 @@ def _adapted(
     _warn_of_towers(unreached_by_text(base, targets, order.task))
     heads = resolve_heads(base, order.modules_to_save)
     torch.manual_seed(order.seed % (1 << 63))
-    live = put_lora(base, targets, heads, order.first_rank)
+    with without_needless_imports(base):
+        live = put_lora(base, targets, heads, order.first_rank)
     if is_vision_language:
         base.disable_input_require_grads()  # PEFT's hooks; see `load_base`
     adapted = AdaptedModel(

@@ -195,7 +195,8 @@ def from_checkpoint(
     if how.get("dtype") == "auto" and task_spec(task).target is Target.NUMBER and "quantization_config" not in how:
         how["dtype"] = "float32"  # an exported head predicts in the target's units, which 16 bits round too much
     try:
-        task_named(task)  # importing a task registers its model type
+        if not task_spec(task).auto_class:
+            task_named(task)  # importing the task registers its model type
         model_config = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
         base, found = model_class(task, model_config, layers).from_pretrained(
             folder,

@@ -19,7 +19,6 @@ from PIL import Image
 from raflora.common.tasks import Input, task_spec
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.trainer.model.adapter import AdaptedModel
-from raflora.worker.trainer.tasks.classification import image_processor_in
 from raflora.worker.trainer.tasks.image_scaling import scale_to
 from raflora.worker.trainer.tasks.language.chat_templates import REFUSALS, with_fixed_date
 from raflora.worker.trainer.tasks.task import tokenizer_in
@@ -80,6 +79,8 @@ def preprocessing_digests(model: AdaptedModel, image_size: int | None = None) ->
         return {}
     if spec.input is Input.IMAGE:
         mode = "L" if getattr(model.base.config, "num_channels", 3) == 1 else "RGB"
+        from raflora.worker.trainer.tasks.classification import image_processor_in  # noqa: PLC0415 - slow
+
         processor = image_processor_in(model.folder)
         if image_size is not None:
             scale_to(image_size, processor, model.base)

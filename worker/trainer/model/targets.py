@@ -9,6 +9,7 @@ from fnmatch import translate
 from math import prod
 from typing import Any
 
+import transformers
 from torch import nn
 from transformers import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, AutoModelForImageTextToText
 from transformers.pytorch_utils import Conv1D
@@ -39,7 +40,8 @@ def model_class(task: str, model_config: Any, layers: Iterable[str]) -> Any:
     is_wanted = task_spec(task).is_language_model and are_multimodal(layers)
     if is_wanted and type(model_config) in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING:
         return AutoModelForImageTextToText
-    return task_named(task).auto_class
+    name = task_spec(task).auto_class  # a task's own module may take seconds to import
+    return getattr(transformers, name) if name else task_named(task).auto_class
 
 
 def resolve_targets(base: Any, order: ModelOrder) -> tuple[str, ...]:

@@ -20,9 +20,10 @@ from raflora.worker.data.loading import Example
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.moments_and_sketches.input_moments import counted_directions
+from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.time_limit import StopInTime
-from raflora.worker.trainer.training import Report, TrainingOptions, train
+from raflora.worker.trainer.training import TrainingOptions, train
 
 _MAX_EXAMPLES = 256  # the leading directions hardly change with more
 

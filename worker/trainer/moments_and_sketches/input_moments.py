@@ -14,8 +14,9 @@ from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.core_with_slice import CoreBeside
 from raflora.worker.trainer.moments_and_sketches.whitening import InputWhitening
+from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
-from raflora.worker.trainer.training import Report, TrainingOptions, WorkOutcome
+from raflora.worker.trainer.training import TrainingOptions, WorkOutcome
 
 
 class InputMoments:

@@ -9,19 +9,23 @@ from importlib import import_module
 from raflora.common.errors import InvalidRequest
 from raflora.common.tasks import TASKS
 from raflora.worker.config import CUSTOM
-from raflora.worker.trainer.tasks.classification import ScoredTask
 from raflora.worker.trainer.tasks.task import TaskType
 
 
 def task_named(name: str, labels: Sequence[str] = ()) -> TaskType:
     """Return the task type of a federation with these labels. Raises InvalidRequest for an unknown name."""
+    # A task's module is imported on demand, because some libraries take seconds to import.
+    module, _, kind = TASKS[checked_name(name)].implementation.partition(":")
+    task: TaskType = getattr(import_module(f"{__package__}.{module}"), kind)()
+    if hasattr(task, "labels"):
+        task.labels = tuple(labels)
+    return task
+
+
+def checked_name(name: str) -> str:
+    """Return the name of a built-in task. Raises InvalidRequest for any other."""
     if name == CUSTOM:
         raise InvalidRequest(f"task {name!r}: needs a custom training script, which is not used here")
     if name not in TASKS:
         raise InvalidRequest(f"task {name!r}: this worker supports {', '.join(n for n in TASKS if n != CUSTOM)}")
-    # A task's module is imported on demand, because some libraries take seconds to import.
-    module, _, kind = TASKS[name].implementation.partition(":")
-    task: TaskType = getattr(import_module(f"{__package__}.{module}"), kind)()
-    if isinstance(task, ScoredTask):
-        task.labels = tuple(labels)
-    return task
+    return name
