@@ -234,7 +234,7 @@ def _clinics(seed: int, *, is_short: bool) -> _Study:
     cut = round(HOLDOUT * len(clinics.chats) / len(chats))
     train = [own[cut:] for own in chats.values()]
     held_out = [own[:cut] for own in chats.values()]
-    targets = [help_desks.LAST_BLOCKS if is_short else "all-linear"]
+    targets = [help_desks.LAST_BLOCKS] if is_short else []
     bed, loaded = load_chats([*train, *held_out, *held_out], dict.fromkeys(chats, _CLINICS_RANK), targets)
     chat = general_chat(loaded, tokenizer_in(loaded.folder))
     assert chat is not None

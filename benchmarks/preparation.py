@@ -1,10 +1,11 @@
 """Measure the preparation of chats of 1 KB beside trl's SFTTrainer, a restart until the first step, and peak memory.
 
-    python -m benchmarks.preparation                                  100,000 chats, about eight minutes
-    python -m benchmarks.preparation --records 1000000 --without-trl  about half an hour and 5 GB of disk
+    python -m benchmarks.preparation             100,000 chats, about ten minutes
+    python -m benchmarks.preparation --as-is     without the search for identifiers, which trl does not have
 
 Each row is a new process. The model has SmolLM2's tokenizer and chat template, and one narrow layer. All times are CPU
-times. A preparation excludes the imports, and a start includes them.
+times. A preparation excludes the imports, and a start includes them. Only the patterns search for identifiers;
+whole_way.py times the classifier.
 """
 
 import argparse
@@ -45,6 +46,7 @@ def main() -> None:
     parser.add_argument("--answers", type=int, default=1, help="per chat")
     parser.add_argument("--words", type=int, nargs=2, default=(120, 200), help="the fewest and the most per chat")
     parser.add_argument("--without-trl", action="store_true")
+    parser.add_argument("--as-is", action="store_true", help="set data.replace_identifiers = false")
     given = parser.parse_args()
     rows = []
     with tempfile.TemporaryDirectory() as scratch:
@@ -52,7 +54,9 @@ def main() -> None:
         for count in (FEW, given.records):
             state = Path(tempfile.mkdtemp(dir=scratch))
             chats = write_chats(state.with_suffix(".jsonl"), count, words=tuple(given.words), answers=given.answers)
-            data = DataConfig(train=str(chats), max_length=512)
+            data = DataConfig(
+                train=str(chats), max_length=512, replace_identifiers=not given.as_is, identifier_classifiers=()
+            )
             config = WorkerConfig(state_dir=state, model=ModelConfig(path=str(model), device="cpu"), data=data)
             phases = {"preparation at joining": _join, "first start": _start, "restart": _start}
             phases |= {} if given.without_trl or count == FEW else {"preparation by trl": _trl}

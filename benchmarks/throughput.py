@@ -4,7 +4,7 @@
 
 All arms make one pass over the same chats with LoRA of rank 8 on all linear layers, in float32, and train on the same
 tokens: those of the answers. The model has the tokenizer and the layer sizes of SmolLM2-135M, and `--layers 30` gives
-it all layers. The worker also trains recipe 4's core matrices, with Muon and input moments. With packing, trl
+it all layers. The worker takes the default's steps, with core matrices and Muon. With packing, trl
 gets about as many tokens per step as the others.
 """
 
@@ -23,13 +23,16 @@ from transformers import PrinterCallback
 from benchmarks.common.chats import save_model, stock_trainer, write_chats
 from benchmarks.common.report import print_table
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.versions import WITH_ADAPTER_MUON
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.trainer.dry_run import put_adapter
+from raflora.worker.trainer.general_chat import general_chat
 from raflora.worker.trainer.model.adapter import load_model
-from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
 from raflora.worker.trainer.quiet import silence_libraries
+from raflora.worker.trainer.replay.source import ReplaySource
+from raflora.worker.trainer.tasks.task import tokenizer_in
 from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import ModelOrder
 
@@ -57,7 +60,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name, default in (("records", 48), ("layers", 4), ("global-rank", 128), ("turns", 1)):
         parser.add_argument(f"--{name}", type=int, default=default)
-    parser.add_argument("--unsorted", action="store_true", help="add the worker without data.batch_by_length")
     given = parser.parse_args()
     silence_libraries()
     set_up_logs("text", "error")
@@ -68,13 +70,11 @@ def main() -> None:
         lengths = list(map(len, stock_trainer(folder, chats).train_dataset["input_ids"]))
         rows_per_step = max(1, round(BATCH * statistics.mean(lengths) / MAX_LENGTH))
         arms: dict[str, Callable[[Path, Path], Pass]] = {
-            "raFLoRA": partial(_worker, global_rank=given.global_rank, by_length=True),
-            "raFLoRA without batch_by_length": partial(_worker, global_rank=given.global_rank, by_length=False),
+            "raFLoRA": partial(_worker, global_rank=given.global_rank, has_replay=False),
+            "raFLoRA with replay": partial(_worker, global_rank=given.global_rank, has_replay=True),
             "trl": partial(_trl, packing=False, batch=BATCH),
             "trl with packing": partial(_trl, packing=True, batch=rows_per_step),
         }
-        if not given.unsorted:
-            del arms["raFLoRA without batch_by_length"]
         turns = [{name: arm(folder, chats) for name, arm in arms.items()} for _ in range(given.turns)]
     rates = {name: statistics.median(turn[name].trained_tokens / turn[name].seconds for turn in turns) for name in arms}
     best = max(rates["trl"], rates["trl with packing"])
@@ -85,15 +85,17 @@ def main() -> None:
     print_table(("arm", "trained tokens", "per second", "over the faster trl"), rows)
 
 
-def _worker(folder: Path, chats: Path, *, global_rank: int, by_length: bool) -> Pass:
+def _worker(folder: Path, chats: Path, *, global_rank: int, has_replay: bool) -> Pass:
     order = ModelOrder("causal-lm", (), ("all-linear",), (), RANK, 0, extra_core_rank=global_rank)
     model = load_model(ModelConfig(path=str(folder), device="cpu", dtype="float32"), order)
-    config = DataConfig(max_length=MAX_LENGTH, batch_by_length=by_length)
+    config = DataConfig(max_length=MAX_LENGTH, batch_by_length=True)  # as joining sets it
     preparation = model.task.prepare(folder, model.base, (), config)
     examples = preparation.examples(list(read_rows(chats)), is_training=True).examples
     put_adapter(model, RANK, global_rank - RANK, has_extra_core=True)
-    options = InputMoments(model).added_to(TrainingOptions())
-    plan = TrainingPlan(1e-4, 0, 1.0, BATCH, 0.0, 1.0, 0, 0, muon_step=0.01, uses_moments=True)
+    chat = general_chat(model, tokenizer_in(folder)) if has_replay else None
+    replay = ReplaySource(model, chat, "site", examples).write() if chat else None
+    options = TrainingOptions(replay=replay, shares_tokens=True)
+    plan = TrainingPlan(1e-3, 0, 1.0, BATCH, 0.0, 1.0, 0, 0, uses_adapter_muon=True, recipe_name=WITH_ADAPTER_MUON)
     began = time.process_time()
     train(model, examples, plan, collator=preparation.collator, report=lambda *_: None, options=options)
     seconds = time.process_time() - began

@@ -1,8 +1,8 @@
 """The CPU time and peak memory of every command from `init` to `chat`: `python -m benchmarks.whole_way`.
 
 Three help desks (help_desks.py) train the last ten blocks of SmolLM2-135M-Instruct at rank 16, in a real federation
-that makes about 60 steps per site. Each step is a process on one thread, and its time includes its start. --scales 1 has 45
-chats per desk and 90 prompts. --scales 10 has ten times as many of both.
+that makes about 60 steps per site. Each step is a process on one thread, and its time includes its start. --scales 1
+has 45 chats per desk and 90 prompts. --scales 10 has ten times as many of both.
 
 A rival is a short program (plain_libraries.py) with the same model on the same input.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
