@@ -13,7 +13,9 @@ import statistics
 import tempfile
 import time
 from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,6 +26,7 @@ from benchmarks.common.chats import save_model, stock_trainer, write_chats
 from benchmarks.common.report import print_table
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.versions import WITH_ADAPTER_MUON
+from raflora.common.system.memory import keep_freed_tensors
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.reading import read_rows
@@ -61,8 +64,7 @@ def main() -> None:
     for name, default in (("records", 48), ("layers", 4), ("global-rank", 128), ("turns", 1)):
         parser.add_argument(f"--{name}", type=int, default=default)
     given = parser.parse_args()
-    silence_libraries()
-    set_up_logs("text", "error")
+    _quiet()
     with tempfile.TemporaryDirectory() as scratch:
         folder = save_model(Path(scratch, "model"), num_hidden_layers=given.layers)
         (folder / "chat_template.jinja").write_text(TEMPLATE)
@@ -75,7 +77,7 @@ def main() -> None:
             "trl": partial(_trl, packing=False, batch=BATCH),
             "trl with packing": partial(_trl, packing=True, batch=rows_per_step),
         }
-        turns = [{name: arm(folder, chats) for name, arm in arms.items()} for _ in range(given.turns)]
+        turns = [{name: _in_own_process(arm, folder, chats) for name, arm in arms.items()} for _ in range(given.turns)]
     rates = {name: statistics.median(turn[name].trained_tokens / turn[name].seconds for turn in turns) for name in arms}
     best = max(rates["trl"], rates["trl with packing"])
     print(f"{sum(lengths):,} tokens, {min(lengths)} to {max(lengths)} per chat")
@@ -85,7 +87,19 @@ def main() -> None:
     print_table(("arm", "trained tokens", "per second", "over the faster trl"), rows)
 
 
+def _in_own_process(arm: Callable[[Path, Path], Pass], folder: Path, chats: Path) -> Pass:
+    """The worker tunes the memory allocator of its process."""
+    with ProcessPoolExecutor(1, get_context("spawn"), _quiet) as process:
+        return process.submit(arm, folder, chats).result()
+
+
+def _quiet() -> None:
+    silence_libraries()
+    set_up_logs("text", "error")
+
+
 def _worker(folder: Path, chats: Path, *, global_rank: int, has_replay: bool) -> Pass:
+    keep_freed_tensors()
     order = ModelOrder("causal-lm", (), ("all-linear",), (), RANK, 0, extra_core_rank=global_rank)
     model = load_model(ModelConfig(path=str(folder), device="cpu", dtype="float32"), order)
     config = DataConfig(max_length=MAX_LENGTH, batch_by_length=True)  # as joining sets it

@@ -58,7 +58,7 @@ def _steps(folder: Path, scale: int) -> dict[str, Callable[[], Cost]]:
     write_records(folder / "chats.jsonl", sites[0].records)
     write_records(folder / "prompts.jsonl", ({"prompt": prompt} for prompt in prompts))
     write_records(folder / "two-prompts.jsonl", ({"prompt": prompt} for prompt in prompts[:2]))
-    state = f"federation/{sites[0].name}"
+    state = f"../scale-1/federation/{sites[0].name}"  # one model answers, since the time depends on its answers
     predicting = ["prompts.jsonl", "--out", "answers.csv", "--overwrite", "--max-new-tokens", _ANSWER_TOKENS]
     step = partial(_step, folder)
     return {
@@ -71,7 +71,7 @@ def _steps(folder: Path, scale: int) -> dict[str, Callable[[], Cost]]:
         "predict": step(*RAFLORA, "predict", state, *predicting),
         "predict in Python": step(sys.executable, "-c", _IN_PYTHON.format(state, _ANSWER_TOKENS)),
         "rival of predict": step(*_PLAIN, "generate", "prompts.jsonl", f"{state}/home", _ANSWER_TOKENS),
-        "audit": step(*RAFLORA, "audit", state),
+        "audit": step(*RAFLORA, "audit", f"federation/{sites[0].name}"),
         "chat": step(*RAFLORA, "chat", state, "--max-new-tokens", _ANSWER_TOKENS, typed="\n".join(prompts[:2])),
         "rival of chat": step(*_PLAIN, "generate", "two-prompts.jsonl", f"{state}/home", _ANSWER_TOKENS),
     }

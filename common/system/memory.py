@@ -12,27 +12,27 @@ not affected.
 import ctypes
 import gc
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 _MIB = 1 << 20
-# Constants from glibc's <malloc.h>. The first value is the largest that glibc accepts.
-_OPTIONS = (
-    (-3, 32 * _MIB),  # M_MMAP_THRESHOLD: smaller buffers come from the heap and stay mapped when freed
-    (-1, 64 * _MIB),  # M_TRIM_THRESHOLD: free memory kept at the top of the heap for the next message
-    (-2, 4 * _MIB),  # M_TOP_PAD: the step by which the heap grows
-    (-8, 1),  # M_ARENA_MAX: one heap, because buffers cross threads and per-thread heaps would retain freed memory
-)
+# Constants from glibc's <malloc.h>.
+_MMAP_THRESHOLD = -3  # smaller buffers come from the heap and stay mapped when freed
+_TRIM_THRESHOLD = -1  # free memory that is kept at the top of the heap
+_TOP_PAD = -2  # the step by which the heap grows
+_ARENA_MAX = -8  # the number of heaps
+_LARGEST_HEAP_BUFFER = 32 * _MIB  # that glibc accepts
 
 
 def keep_memory_flat() -> bool:
     """Tune the allocator for passing large messages between threads, and return whether that succeeded."""
-    if not sys.platform.startswith("linux"):
-        return False
-    library = ctypes.CDLL(None)
-    if not hasattr(library, "gnu_get_libc_version"):  # musl's allocator is not configurable
-        return False
-    return all([library.mallopt(option, value) == 1 for option, value in _OPTIONS])
+    # Buffers cross threads, and per-thread heaps would retain freed memory.
+    return _tune({_MMAP_THRESHOLD: _LARGEST_HEAP_BUFFER, _TRIM_THRESHOLD: 64 * _MIB, _TOP_PAD: 4 * _MIB, _ARENA_MAX: 1})
+
+
+def keep_freed_tensors() -> None:
+    """Tune the allocator for a trainer, which would otherwise fault in the pages of every tile of logits anew."""
+    _tune({_MMAP_THRESHOLD: _LARGEST_HEAP_BUFFER, _TRIM_THRESHOLD: 256 * _MIB})
 
 
 def freeze_imports() -> None:
@@ -55,3 +55,12 @@ def paused_collection() -> Iterator[None]:
             gc.freeze()
             gc.unfreeze()
         gc.enable()
+
+
+def _tune(options: Mapping[int, int]) -> bool:
+    if not sys.platform.startswith("linux"):
+        return False
+    library = ctypes.CDLL(None)
+    if not hasattr(library, "gnu_get_libc_version"):  # musl's allocator is not configurable
+        return False
+    return all([library.mallopt(option, value) == 1 for option, value in options.items()])

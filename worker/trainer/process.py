@@ -25,7 +25,7 @@ from pydantic import ValidationError
 from raflora.common.errors import ConfigError, InvalidRequest, RafloraError
 from raflora.common.reports.sums import LEAKAGE
 from raflora.common.settings import configure_cpu_kernels, disable_native_jit
-from raflora.common.system.memory import paused_collection
+from raflora.common.system.memory import keep_freed_tensors, paused_collection
 from raflora.common.system.resource_limits import host_memory_bytes, usable_cores
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.adapter_files.peft_format import with_chat_template
@@ -146,6 +146,7 @@ class _Trainer:
         config = self._reset(request.config_json, request.federation)
         from raflora.worker.trainer.handlers.loading import load  # noqa: PLC0415 # slow imports wait until the protocol is up
 
+        keep_freed_tensors()  # not for a dry run, which measures the memory that a step needs
         self._session, loaded = load(config, request, self._link)
         return loaded
 
