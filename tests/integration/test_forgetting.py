@@ -124,6 +124,18 @@ def test_a_site_whose_records_are_learned_makes_no_local_pass_until_they_change(
         assert list(Path("a").glob("home-work/*/home-*")), "no round has seen the new record"
 
 
+def test_a_small_site_that_needs_no_pass_leaves_its_baseline_to_the_command(base, capfd):
+    asyncio.run(federate(base, "a", *ONE_SITE, *LONG_ROUND, "training.replay=false", own=["data.holdout=0.25"]))
+    assert "run `raflora personalize STATE_DIR`" in json.loads(Path("a/home/gain.json").read_text())["sentence"]
+    assert not list(Path("a").glob("home-work/*/alone-*"))
+    assert [each.text for each in raflora.load("a").predict(ASKED[:2])] == ["ok", "ok"]
+    capfd.readouterr()
+    assert main(["personalize", "a", "--format=json"]) == 0
+    gain = json.loads(capfd.readouterr().out)
+    assert [each["model"] for each in gain["models"]] == ["base", "alone", "together"]
+    assert (gain["num_records"] > 0, gain["is_deferred"]) == (True, False)
+
+
 def test_replay_keeps_what_a_warm_starts_adapter_knew_and_not_what_the_base_model_said(base):
     def refusing(layers):
         return get_peft_model(layers, LoraConfig(r=8, lora_alpha=8, target_modules="all-linear", task_type="CAUSAL_LM"))

@@ -33,6 +33,7 @@ class PersonalizationContext:
     loaded: Loaded
     past: TrainingHistory
     digests: DataDigests = field(default_factory=DataDigests)  # of the data that the trainer has loaded
+    is_command: bool = False  # `raflora personalize` does the work, and not a worker
 
     @property
     def work(self) -> Path:

@@ -53,6 +53,7 @@ class Gain:
     constant_answer: float | None = None  # the score of the best one
     loss_give_or_take: float | None = None  # like `give_or_take`
     max_seconds: float = 0.0  # the time limit under which it was made; 0: none
+    is_deferred: bool = False  # the worker has left the local-only baseline to `raflora personalize`
     retention: Retention | None = None  # of a chat model that the site keeps
     knowledge: Knowledge | None = None  # of that model, if the site has facts or questions
 

@@ -28,9 +28,9 @@ from raflora.worker.agent.personalization.gain import Gain
 from raflora.worker.agent.personalization.history import WORK, absolute_data, held_out, with_test_of
 from raflora.worker.agent.personalization.pipeline import (
     gain_for_data,
+    lacks_baseline,
     last_gain,
     make_model,
-    needs_more_time,
     personalize_adapter,
     stored_gain_key,
 )
@@ -104,9 +104,10 @@ async def request_personalization(
         raise ConfigError("data.questions: this site's model was made without these questions; add --again to ask them")
     has_new_opt_outs = gain is not None and has_other_opt_outs(gain.train_digest, digests.train)
     cached = gain and (gain if data is None else gain_for_data(gain, data, known.spared, digests))
-    if gain and not has_new_opt_outs and (changes or (cached and not needs_more_time(cached, settings))):
-        return cached or gain
     is_running = is_held(state_dir)
+    is_complete = cached and not lacks_baseline(cached, settings, is_command=not is_running)
+    if gain and not has_new_opt_outs and (changes or is_complete):
+        return cached or gain
     _check_can_personalize(state_dir, known)
     # A stored result for this adapter and these files was rejected above only if their content has changed.
     is_edited = gain is not None and gain.is_of_other_content(digests) and not has_new_opt_outs
@@ -263,7 +264,8 @@ async def _in_this_process(
     turns = DeviceScheduler(config)
     trainer = TrainerProcess(limit_seconds, launch=config.launch, script=config.trainer, turns=turns)
     try:
-        context = PersonalizationContext(config, trainer, await load_as_trained(trainer, load, config), known, digests)
+        loaded = await load_as_trained(trainer, load, config)
+        context = PersonalizationContext(config, trainer, loaded, known, digests, is_command=True)
         if context.loaded.opt_outs:
             log.warning(context.loaded.opt_outs)
         gain = await work(context, context.start)

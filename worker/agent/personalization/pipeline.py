@@ -67,7 +67,8 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
         log.warning("this site's model is kept", changed=changes, to_make_a_new_one=command)
         return known
     if cached := gain_for_data(known, bench.config.data, bench.past.spared, bench.digests):
-        return await make_model(bench, handed) if needs_more_time(cached, bench.config) else cached
+        is_incomplete = lacks_baseline(cached, bench.config, is_command=bench.is_command)
+        return await make_model(bench, handed) if is_incomplete else cached
     return known if _is_only_comparison(known, bench) else await _score_model(bench, handed, known)
 
 
@@ -141,9 +142,10 @@ def _is_only_comparison(gain: Gain, context: PersonalizationContext) -> bool:
     return has_small_holdout and gain.num_records > 0 and gain.train_digest == context.digests.train
 
 
-def needs_more_time(gain: Gain, config: WorkerConfig) -> bool:
-    """Return whether a time limit has left this result incomplete, and these settings allow more."""
-    return not gain.num_records and 0 < gain.max_seconds < (config.max_personalization_seconds or inf)
+def lacks_baseline(gain: Gain, config: WorkerConfig, *, is_command: bool) -> bool:
+    """Return whether this result has no baseline yet, and either the user asks for it or a time limit has grown."""
+    has_more_time = 0 < gain.max_seconds < (config.max_personalization_seconds or inf)
+    return not gain.num_records and (has_more_time or (gain.is_deferred and is_command))
 
 
 def gain_for_data(gain: Gain, data: DataConfig, spared: str | None, digests: DataDigests | None = None) -> Gain | None:

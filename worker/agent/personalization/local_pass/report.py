@@ -33,6 +33,10 @@ NO_TIME = (
     f"The local-only baseline did not fit into {_LIMIT}, so the gain over training alone is not known. "
     f"To add it, run `raflora personalize STATE_DIR --set {_LIMIT}=0` after the worker has exited."
 )
+DEFERRED = (
+    "The local-only baseline was not trained, since so few held-out records could hardly change that. To see the gain "
+    "over training alone, run `raflora personalize STATE_DIR` after the worker has exited."
+)
 _FORGOTTEN = {
     Kept.HOME: "It knows the other sites' topics less well than the global adapter, which no site can measure.",
     Kept.ALONE: "It knows nothing that the other sites have taught.",

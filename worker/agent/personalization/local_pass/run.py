@@ -43,6 +43,7 @@ from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer_protocol import FACTS, TEST, TRAINED, UNDIVIDED, VALIDATION, CheckFacts, Evaluate, Evaluated
 
+_FEW_HELD_OUT = 30  # a third of them choose the model; the baseline takes as long as all rounds
 _PHASE = "training on at home"  # a released log event
 _NO_SPEED = "This site has trained no round, so its speed is unknown, and max_personalization_seconds cannot apply."
 
@@ -81,6 +82,9 @@ class LocalPass:
         planned, alone = self._stages()
         own = await self._for_what_is_left(planned)
         is_cut = self._compares and alone is None
+        if is_deferred := own is None and alone is not None and self._may_defer_baseline:
+            alone = None
+            self._notes.append(report.DEFERRED)
         if not self._context.past.plans:
             self._progress.answer(_NO_SPEED)
         elif self._model is None:
@@ -113,7 +117,14 @@ class LocalPass:
         await self._runner.export(self._located[choice.kept], gain)
         shown = {title: self._located[name] for name, title in TITLES.items() if name in self._located.keys() - {BASE}}
         await write_compared_answers(self._context.config, self._context.trainer, self._context.loaded, shown)
-        return replace(gain, max_seconds=self._context.config.max_personalization_seconds)
+        return replace(gain, max_seconds=self._context.config.max_personalization_seconds, is_deferred=is_deferred)
+
+    @property
+    def _may_defer_baseline(self) -> bool:
+        """Whether nobody has asked for the comparison, and few records would decide it."""
+        context = self._context
+        is_wanted = context.is_command or context.config.data.test or context.config.policy.may_send_gain
+        return not is_wanted and context.loaded.num_test_examples <= _FEW_HELD_OUT
 
     def _stages(self) -> tuple[Stage, Stage | None]:
         """Return the pass and any baseline within the time limit. A shortened baseline would flatter the federation."""
