@@ -17,6 +17,8 @@ from releases import release_of
 from tiny_models import tiny_llama
 
 VERSIONS = {"1ad632b9": "0.8.9", "97220c3f": "0.9.0", "25ba0b4c": "0.10.0", "8111cbf4": "0.11.0"}
+VERSIONS |= {"9d0f3fb3": "0.12.0"}
+PATTERNS_ONLY = "data.identifier_classifiers=[]"  # or the tests would download the classifier
 COMMANDS = {
     "personalize": ("personalize", "a", "--format=json"),
     "predict": ("predict", "a", "a-test.jsonl", "--compare", "--max-new-tokens=4", "--format=json"),
@@ -69,7 +71,7 @@ def _federate(release):
         for split, count in (("train", 96), ("test", 30)):
             Path(f"{name}-{split}.jsonl").write_text("\n".join(map(json.dumps, chats(name, split, count))))
         own = f"data.test={name}-test.jsonl", "compared_prompts=2", "policy.max_new_tokens=4"
-        own += ("home=off",) * (name == "b")
+        own += (PATTERNS_ONLY, *("home=off",) * (name == "b"))
         joining = f"--join={token}", f"--data={name}-train.jsonl", "--model=model", "--rank=2", "--yes"
         workers.append(start("worker", *joining, *(f"--set={each}" for each in own)))
     try:

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from finished_site import VERSIONS, chats, pack
+from finished_site import PATTERNS_ONLY, VERSIONS, chats, pack
 from gguf_servers import free_port
 from releases import release_of
 from tiny_models import tiny_llama
@@ -28,7 +28,7 @@ SITES = {"plain": "ab", "secure": "abc"}
 SETTINGS = ("rounds.num_rounds=3", "evaluation.scored_answers=0", "training.replay=false")
 STOPPED_ROUND = 2
 CLEAN = "c-clean.jsonl"
-_OWN_SETTINGS = ("home=off", "compared_prompts=0", "log_format=json")
+_OWN_SETTINGS = ("home=off", "compared_prompts=0", "log_format=json", PATTERNS_ONLY)
 _VALID = datetime(2020, 1, 1, tzinfo=UTC), datetime(2220, 1, 1, tzinfo=UTC)
 
 

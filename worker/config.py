@@ -96,7 +96,8 @@ class ModelConfig(Section):
     blocks. `auto`: what `raflora probe` chose, and nothing without a probe."""
     keep_frozen: bool = False
     """Cache activations of the frozen layers: run the layers below the first adapted layer once per record and keep
-    their outputs in memory. Training is several times faster if only the last layers are adapted."""
+    their outputs in memory. Training is several times faster if only the last layers are adapted. On a CPU, a Llama,
+    Mistral or Qwen model keeps up to 256 MiB without this setting."""
     device: Device = "auto"
     """Training device: `cpu`, `cuda`, or a specific GPU such as `cuda:1`. `mps` (Apple) and `xpu` (Intel) are
     untested and must be set explicitly. `auto`: `cuda` if it is available, otherwise `cpu`."""

@@ -1,4 +1,4 @@
-"""A federation that 0.11.0 left in mid-round (tests/stopped_sites.py) keeps its records, splits and ledger."""
+"""A federation that a release left in mid-round (tests/stopped_sites.py) keeps its records, splits and ledger."""
 
 import asyncio
 import json
@@ -23,7 +23,8 @@ from raflora.worker.deidentification.private_folder import read_originals
 from raflora.worker.site_state.egress import MASKED, read_entries
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
-REVISION = "8111cbf4"
+REVISION = "8111cbf4"  # its workers train the identifiers
+REPLACING = "9d0f3fb3"
 
 
 @pytest.fixture(autouse=True)
@@ -62,14 +63,15 @@ async def finish(sites):
 
 
 @pytest.mark.parametrize("mode", SITES)
-async def test_it_goes_on_with_the_same_records_and_split(mode, tmp_path):
-    unpack(tmp_path, name_of(REVISION, mode))
+@pytest.mark.parametrize("revision", [REVISION, REPLACING])
+async def test_it_goes_on_with_the_same_records_and_split(revision, mode, tmp_path):
+    unpack(tmp_path, name_of(revision, mode))
     sites = SITES[mode]
     events = journal()
     stored = {site: (examples_of(site), split_of(site), read_entries(Path(site))[0]) for site in sites}
     paid = ledger_of("b") if mode == "plain" else []
     texts = AutoTokenizer.from_pretrained("model").batch_decode([each["input_ids"] for each in examples_of("a")[0]])
-    assert any("Mr. Quilleey on 202-555-0101" in text for text in texts)
+    assert any("Mr. Quilleey on 202-555-0101" in text for text in texts) == (revision == REVISION)
     assert [kind for kind, _ in events].count("AdapterPublished") == 1
     for site in sites:
         shutil.rmtree(f"{site}/prepared-examples")  # only a cache

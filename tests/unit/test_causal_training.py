@@ -21,7 +21,7 @@ from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import LocalData, load_data
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
-from raflora.worker.trainer.tasks.language import language_trainer
+from raflora.worker.trainer.tasks.language import language_trainer, logit_tiles
 from raflora.worker.trainer.tasks.language.language_trainer import choose_kernels
 from raflora.worker.trainer.tasks.task import Preparation
 from raflora.worker.trainer.training import Pruning, TrainingOptions, WorkOutcome, evaluate, train
@@ -126,12 +126,26 @@ def test_training_learns(site: Site) -> None:
     assert after["token_accuracy"] > before["token_accuracy"]
 
 
-@pytest.fixture(params=["own loss", "fused head"])
+@pytest.fixture(params=["whole logits", "tiles", "fused head"])
 def head(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Run a test with each of the two loss implementations, regardless of the batch size."""
+    """Run a test with each of the loss implementations, regardless of the batch size."""
     if request.param == "fused head":
         monkeypatch.setattr(language_trainer, "TILED_DEVICES", ())
+    if request.param == "tiles":
+        monkeypatch.setattr(logit_tiles, "_CPU_TILE_TOKENS", 3)
     return str(request.param)
+
+
+@pytest.mark.parametrize("saved", [(), ("lm_head",)], ids=["frozen head", "trained head"])
+def test_tiles_give_the_same_update_as_whole_logits(tmp_path: Path, saved, monkeypatch: pytest.MonkeyPatch) -> None:
+    site = site_of(tiny_llama(tmp_path), order=dataclasses.replace(LLAMA_ORDER, modules_to_save=saved))
+    start = random_adapter(site.model.spec, 4)
+    found = []
+    for height in (10**6, 3):
+        monkeypatch.setattr(logit_tiles, "_CPU_TILE_TOKENS", height)
+        found.append(site.trained(start, **EXACT)[0])
+    assert_close(*found)
+    assert not same(found[0], start)
 
 
 def test_the_fused_head_gives_the_same_update(site: Site, packed: Site, monkeypatch: pytest.MonkeyPatch) -> None:

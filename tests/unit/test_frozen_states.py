@@ -3,6 +3,7 @@
 import json
 import threading
 from dataclasses import replace
+from itertools import repeat
 
 import numpy as np
 import pytest
@@ -18,6 +19,7 @@ from raflora.worker.trainer.handlers.loading import load
 from raflora.worker.trainer.model.frozen_states import FrozenStates
 from raflora.worker.trainer.model.needed_tokens import DECODERS
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
+from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import Load
 
@@ -70,7 +72,8 @@ def test_any_other_batch_runs_through_all_layers():
 def test_texts_beyond_the_limit_are_not_stored_and_leave_their_room():
     model = decoder()
     states = FrozenStates(model, 2, DISTINCT_BYTES - 1)
-    states.add(TEXTS)
+    assert not states.add(repeat(TEXTS[0]))  # an endless site is not read to its end
+    assert not states.add(TEXTS)
     assert not is_reused(model, states, TEXTS[:1])
     states.add(TEXTS[:2])
     states.add([[12, 13, 14]])
@@ -83,11 +86,11 @@ def session_of(tmp_path):
     rows = [{"prompt": row["question"], "response": row["answer"]} for row in word_problems(16)]
     (tmp_path / "sums.jsonl").write_text("\n".join(map(json.dumps, rows)))
 
-    def loaded(order=LAST_LAYER, **settings):
+    def loaded(order=LAST_LAYER, keep_frozen=False, packing=False, **settings):
         config = WorkerConfig(
             state_dir=tmp_path / "none",
-            model={"path": str(tmp_path / "model"), "device": "cpu"},
-            data={"train": str(tmp_path / "sums.jsonl"), "replace_identifiers": False},
+            model={"path": str(tmp_path / "model"), "device": "cpu", "keep_frozen": keep_frozen},
+            data={"train": str(tmp_path / "sums.jsonl"), "replace_identifiers": False, "packing": packing},
             **settings,
         )
         return load(config, Load(config.model_dump_json(), order), AgentLink(lambda _: None, threading.Event()))[0]
@@ -120,9 +123,17 @@ def test_a_worker_reuses_the_states_unasked_and_has_the_same_bytes_after_a_resta
         {"order": LLAMA_ORDER},
         {"order": replace(LAST_LAYER, modules_to_save=("embed_tokens",))},
         {"policy": {"privacy": {"epsilon": 8}}},
+        {"order": replace(LAST_LAYER, has_noised_sums=True)},
+        {"packing": True},
         {"turns": {"wait": "always"}},
     ],
-    ids=["all layers", "trained embeddings", "privacy budget", "turns"],
+    ids=["all layers", "trained embeddings", "privacy budget", "noised sums", "packing", "turns"],
 )
 def test_nothing_is_kept_where_it_would_be_wrong_or_wasted(session_of, settings):
     assert session_of(**settings).model.frozen_states is None
+
+
+def test_a_site_that_asks_for_the_cache_gets_it_or_is_told_why_not(session_of):
+    assert session_of(keep_frozen=True).model.frozen_states is not None
+    with pytest.raises(ModelError, match="packed examples cannot be cached"):
+        session_of(keep_frozen=True, packing=True)

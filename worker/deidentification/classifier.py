@@ -7,6 +7,7 @@ from typing import Any
 
 import tokenizers
 import torch
+from safetensors import SafetensorError
 from transformers import AutoConfig, AutoModelForTokenClassification, AutoTokenizer
 
 from raflora.common.errors import ConfigError
@@ -95,6 +96,8 @@ class TokenClassifier:
                     logits = model(**self._padded(windows)).logits
         except torch.OutOfMemoryError:
             raise ConfigError(f"classifier {self.name}: does not fit on {self._device}; choose the CPU") from None
+        except (OSError, ValueError, SafetensorError) as error:  # the privacy filter's experts are read only now
+            raise self._unusable(str(error).partition("\n")[0]) from error
         shares = [own.softmax(-1)[:, self._replaced].cpu() for own in logits]
         if not torch.cat(shares).isfinite().all():
             raise self._unusable("its outputs are not finite")
@@ -117,6 +120,8 @@ class TokenClassifier:
             model, loaded = loader.from_pretrained(
                 self._folder, use_safetensors=True, output_loading_info=True, **options
             )
+        except torch.OutOfMemoryError:
+            raise
         except Exception as error:  # transformers and safetensors raise many types for a damaged file
             raise self._unusable(str(error).partition("\n")[0]) from error
         if missing := sorted(loaded["missing_keys"]):

@@ -39,7 +39,7 @@ log = structlog.get_logger()
 
 
 def frozen_states_of(model: AdaptedModel, data: LocalData, max_bytes: int) -> FrozenStates | None:
-    """Return the states of the site's texts, if the model has frozen layers whose reuse changes only the rounding."""
+    """Return the states of the site's texts, if they fit, and if reusing them changes only the rounding."""
     if model.task.name != CAUSAL_LM or not can_share(model.base):
         return None
     try:
@@ -49,8 +49,10 @@ def frozen_states_of(model: AdaptedModel, data: LocalData, max_bytes: int) -> Fr
     if not num_frozen:
         return None
     states = FrozenStates(model.base, num_frozen, max_bytes)
-    for examples in (data.test, data.train):
-        states.add(example["input_ids"] for example in examples if "seq_lengths" not in example)  # unless packed
+    is_packed = bool(data.train) and "seq_lengths" in data.train[0]
+    if is_packed or not states.add(example["input_ids"] for example in data.train):
+        return None
+    states.add(example["input_ids"] for example in data.test)
     return states
 
 

@@ -36,7 +36,7 @@ from raflora.worker.trainer.model.base_model import DIGEST_FILE, device_of
 from raflora.worker.trainer.out_of_memory import failing_in_time, free_memory
 from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.replay_step import Conversations
-from raflora.worker.trainer.tasks.language.language_trainer import needs_tiles
+from raflora.worker.trainer.tasks.language.language_trainer import needs_fused_head
 from raflora.worker.trainer.tasks.language.logit_tiles import LOGIT_BYTES, MAX_LOGITS_BYTES
 from raflora.worker.trainer.tasks.task import Collator, length_limit, longest_input, num_embeddings, tokenizer_in
 from raflora.worker.trainer.training import TrainingOptions, train
@@ -204,10 +204,10 @@ def _unmeasured_bytes(setup: DryRunSetup, run: DryRun, steps: int) -> int:
     moments = 0 if steps > 1 else 1 if run.uses_adapter_muon and not setup.clip else 2  # the first step makes them
     found = trained * (moments + (_passes(run) > 1))
     if task_spec(model.task.name).is_language_model:
-        # Shorter texts and replay get whole logits, even if the example's are tiled.
+        # DPO and DP-SGD give shorter texts whole logits. Otherwise, this is room for replay and the frozen states.
         num_logits = model.base.config.get_text_config().vocab_size * run.micro_batch * _num_tokens(setup.example)
         copies = _REPLAY_COPIES if run.uses_replay and setup.is_chat_model else _LOSS_COPIES
-        copies -= 0 if needs_tiles(model.device, num_logits) else _LOSS_COPIES
+        copies -= 0 if needs_fused_head(model.device, num_logits) else _LOSS_COPIES
         found += copies * min(MAX_LOGITS_BYTES, LOGIT_BYTES * num_logits)
     return found
 

@@ -19,6 +19,7 @@ def silence_libraries() -> None:
     constants.HF_HUB_DISABLE_TELEMETRY = True  # otherwise trl sends telemetry for every trainer
     for client in ("httpx", "httpx2"):  # the HTTP client depends on the version of huggingface_hub
         logging.getLogger(client).setLevel(logging.WARNING)  # otherwise every request is logged
+    logging.getLogger("accelerate.big_modeling").setLevel(logging.ERROR)  # it warns of intended offloading
     logging.captureWarnings(True)
     # These libraries' warnings have been reviewed, and none requires action by the site.
     for module in ("torch", "transformers", "peft", "accelerate", "bitsandbytes", "trl"):

@@ -67,7 +67,7 @@ class Session:
     @property
     def answer_batch(self) -> int:
         """The number of answers with which `generating` starts."""
-        return first_answer_batch(self.model, self.config.data.max_length)
+        return first_answer_batch(self.model, 2 * self.config.data.max_length)  # a prompt and an answer
 
     @property
     def evaluation_batch(self) -> int:

@@ -116,9 +116,9 @@ def answers_at_once(model: LanguageModel, num_tokens: int, fewest: int = _CPU_AN
     return max(fewest, min(_MOST_ANSWERS, _BATCH_BYTES // (token_bytes * num_tokens)))
 
 
-def first_answer_batch(model: LanguageModel, max_length: int) -> int:
+def first_answer_batch(model: LanguageModel, num_tokens: int) -> int:
     """Return how many answers a worker generates at once until memory runs out, whatever its training micro-batch."""
-    return answers_at_once(model, max_length) if model.device.type == "cpu" else _GPU_ANSWERS
+    return answers_at_once(model, num_tokens) if model.device.type == "cpu" else _GPU_ANSWERS
 
 
 def generate(model: LanguageModel, prompts: Sequence[Tokens], **options: Any) -> list[str]:

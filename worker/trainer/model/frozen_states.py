@@ -22,6 +22,7 @@ from raflora.worker.trainer.modes import computing_dtype, evaluation_mode
 
 type Text = tuple[int, ...]
 _BATCH = 8  # texts
+_MOST_SHARING = 8  # tokens per distinct one; the rest of a larger site is not even read
 
 
 class FrozenStates:
@@ -36,18 +37,19 @@ class FrozenStates:
         self._texts: list[Text] = []  # sorted
         self._rows: dict[Text, tuple[torch.Tensor, torch.Tensor]] = {}  # a table of states, and each token's row in it
 
-    def add(self, given: Iterable[Sequence[int]]) -> None:
-        """Compute the states of all these texts, or of none if they do not fit."""
+    def add(self, given: Iterable[Sequence[int]]) -> bool:
+        """Compute the states of all these texts, or of none if they do not fit. Return whether they did."""
         texts: list[Text] = []
+        num_tokens = 0
         for text in given:
-            if len(texts) == self._room:
-                return
+            if (num_tokens := num_tokens + len(text)) > _MOST_SHARING * self._room:
+                return False
             texts.append(tuple(text))
         texts = sorted(set(texts))
         shared = [len(commonprefix(pair)) for pair in zip([(), *texts], texts, strict=False)]  # noqa: RUF071 - no paths
         num_distinct = sum(map(len, texts)) - sum(shared)
         if num_distinct > self._room:
-            return
+            return False
         self._room -= num_distinct
         table = torch.empty(num_distinct, self._base.config.hidden_size, dtype=self._dtype)
         rows = torch.arange(0)
@@ -58,6 +60,7 @@ class FrozenStates:
             filled += len(text) - start
             self._rows[text] = table, rows
         self._texts = sorted(self._rows)
+        return True
 
     @contextmanager
     def reused(self) -> Iterator[None]:

@@ -111,13 +111,13 @@ class LocalPass:
         choice = Choice(self._model.kept) if self._model else choice
         gain = report.gain_of(choice, scores, self._context.loaded.num_test_examples, self._notes)
         facts = await self._context.evaluate(CheckFacts(self._located[choice.kept], "Your model"))
-        gain = report.with_knowledge(gain, Knowledge.of(facts.sums))
+        gain = replace(report.with_knowledge(gain, Knowledge.of(facts.sums)), is_deferred=is_deferred)
         if self._model:
             return gain
         await self._runner.export(self._located[choice.kept], gain)
         shown = {title: self._located[name] for name, title in TITLES.items() if name in self._located.keys() - {BASE}}
         await write_compared_answers(self._context.config, self._context.trainer, self._context.loaded, shown)
-        return replace(gain, max_seconds=self._context.config.max_personalization_seconds, is_deferred=is_deferred)
+        return replace(gain, max_seconds=self._context.config.max_personalization_seconds)
 
     @property
     def _may_defer_baseline(self) -> bool:

@@ -26,6 +26,7 @@ from raflora.worker.trainer.tasks.language.logit_tiles import (
     LOGIT_BYTES,
     MAX_LOGITS_BYTES,
     head_on_targets,
+    is_sharded,
     scores_of_targets,
     summed_loss,
 )
@@ -110,8 +111,6 @@ class LanguageTrainer(SFTTrainer):
         # On a quantized base model, trl casts LoRA to bfloat16, which is too coarse for small steps and for the update.
         for parameter, values in trained:
             parameter.data = values
-        # With DeepSpeed ZeRO-3, all processes must take the same code path even if their text lengths differ.
-        self._is_sharded = any(hasattr(parameter, "ds_numel") for parameter in self._base.parameters())
         self.model_accepts_loss_kwargs = True  # makes the Trainer count the tokens of the full batch for any model
 
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: torch.device) -> Any:
@@ -170,7 +169,7 @@ class LanguageTrainer(SFTTrainer):
 
     @property
     def _uses_fused_head(self) -> bool:
-        return self._is_sharded or self.args.device.type not in TILED_DEVICES
+        return is_sharded(self._base) or self.args.device.type not in TILED_DEVICES
 
     def close(self) -> None:
         """Restore the model to its state before this trainer was created."""
@@ -180,7 +179,7 @@ class LanguageTrainer(SFTTrainer):
         """Disable trl's telemetry, which would report the model type, the GPU and more in every round."""
 
 
-def needs_tiles(device: torch.device, num_logits: int) -> bool:
+def needs_fused_head(device: torch.device, num_logits: int) -> bool:
     """Return whether so many logits are computed by the fused head, and not all at once."""
     return device.type != "cpu" or num_logits * LOGIT_BYTES > MAX_LOGITS_BYTES
 
@@ -238,7 +237,7 @@ def text_log_probs(model: Any, base: Any, inputs: Mapping[str, Any]) -> torch.Te
     """Return the log-probability of each text's target tokens, [texts]. `model` wraps the transformers model `base`."""
     labels = inputs["labels"]
     weight = base.get_output_embeddings().weight
-    if hasattr(weight, "ds_numel") or needs_tiles(labels.device, len(weight) * int(labels.ne(IGNORE_INDEX).sum())):
+    if hasattr(weight, "ds_numel") or needs_fused_head(labels.device, len(weight) * int(labels.ne(IGNORE_INDEX).sum())):
         with fused_head(base, outputs=("log_probs",)):
             log_probs: torch.Tensor = model(**inputs, fused_lm_head=True).log_probs
         return log_probs.float().sum(dim=1)

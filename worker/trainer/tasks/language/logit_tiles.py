@@ -58,9 +58,8 @@ def summed_over_targets(live: Any, inputs: Inputs, loss_of: TileLoss) -> torch.T
     tokens = inputs["input_ids"]
     forward = partial(live, **{name: inputs[name] for name in inputs if name != "labels"}, use_cache=False)
     height = _tile_height(LOGIT_BYTES * base.config.get_text_config().vocab_size, is_cpu=tokens.is_cpu)
-    is_sharded = isinstance(base, FSDPModule) or hasattr(head.weight, "ds_numel")  # its head is gathered once a pass
     with head_on_targets(base, inputs["labels"]) as targets:
-        if is_sharded or targets.shape[1] - 1 <= height:
+        if is_sharded(base) or targets.shape[1] - 1 <= height:
             return loss_of(forward().logits[0, :-1].float(), slice(None))
         states, outputs = _states_before_head(base, forward)
 
@@ -76,6 +75,11 @@ def summed_over_targets(live: Any, inputs: Inputs, loss_of: TileLoss) -> torch.T
     without_logits: Any = partial(checkpoint, use_reentrant=False) if recomputes else _with_early_gradient
     tiles = [slice(start, start + height) for start in range(0, len(states), height)]
     return torch.stack([without_logits(partial(of_tile, rows), states[rows]) for rows in tiles]).sum()
+
+
+def is_sharded(base: Any) -> bool:
+    """Return whether FSDP or ZeRO-3 gathers the head, which they do only once in a pass."""
+    return isinstance(base, FSDPModule) or hasattr(base.get_output_embeddings().weight, "ds_numel")
 
 
 @contextmanager
