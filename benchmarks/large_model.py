@@ -8,7 +8,7 @@ zeros and matrix products are skipped, so this measures sizes and counts and no 
 memory    the peak of all live tensors besides the base weights, without a GPU's context and its allocator's slack
 calls     the operators of the second step, including the optimizers, without views
 drift     the peak of the agent's allocations while it stores a result and computes the next drift from it
-planned   the same figure from `raflora plan`
+planned   the same figure from `raflora plan`, for a worker on a CPU
 """
 
 import argparse
@@ -265,6 +265,8 @@ def _planned(folder: Path, variant: Variant, overrides: Sequence[str], given: ar
     options = [f"--set={each}" for each in overrides] + ["--epsilon=8"] * variant.uses_dp_sgd
     options += [f"--model={folder / 'model'}", f"--max-length={given.tokens}", f"--dtype={given.dtype}"]
     options += ["--gradient-checkpointing"] * given.gradient_checkpointing
+    (folder / "cpu.toml").write_text('[model]\npath = "model"\ndevice = "cpu"\n[data]\ntrain = "none.jsonl"\n')
+    options += [f"--worker={folder / 'cpu.toml'}"]
     output = _output_of("plan", str(folder / "federation.toml"), f"--sites={RANK}x3", "--format=json", *options)
     (level,) = json.loads(output)["levels"]
     exact = level["exact"]

@@ -36,9 +36,10 @@ _LOSS_COPIES = 3  # of whole logits: the log-softmax, its gradient and the logit
 TILE_WORDS = 4096  # the width of the worker's tile of logits
 _TILE_BYTES = 14  # an allowance per entry
 _TILE_TOKENS = 4096  # its largest height
-# The float32 logits that a CPU holds at once, and those of a GPU's replay. The worker has the same two constants.
+# The float32 logits that a CPU holds at once, and those of a GPU's replay. The worker has the same constants.
 MAX_LOGITS_BYTES = 256 << 20
 GPU_TILE_BYTES = 16 << 20
+CPU_TILE_TOKENS = 128
 _REPLAY_COPIES = 5
 _REPLAY_TOKENS = 160  # of a conversation's answers, at most
 
@@ -87,6 +88,7 @@ class StepSetting:
     offload: str = "none"  # as in the worker's settings
     uses_replay: bool = False
     is_cpu: bool = False
+    has_whole_logits: bool = False  # on a CPU, as with DPO or an encoder-decoder model, and always with `is_private`
 
     @property
     def trained_parts(self) -> TrainedParts:
@@ -236,10 +238,13 @@ def _adapted_bytes(spec: AdapterSpec, rank: int, setting: StepSetting) -> int:
 
 def _logits_bytes(tokens: int, base: BaseFacts, setting: StepSetting) -> int:
     """Return the most that the head takes for this many tokens or fewer, in training or in replay."""
-    word_bytes = _TILE_BYTES * min(tokens, _TILE_TOKENS) + FLOAT32_BYTES * base.hidden_size  # logits and weights
-    tile = word_bytes * min(base.vocabulary, TILE_WORDS)
     row_bytes = FLOAT32_BYTES * base.vocabulary
-    whole = _LOSS_COPIES * min(MAX_LOGITS_BYTES, tokens * row_bytes) * setting.is_cpu
+    tile_bytes = min(MAX_LOGITS_BYTES, CPU_TILE_TOKENS * row_bytes) if setting.is_cpu else GPU_TILE_BYTES
     replayed = min(tokens, _REPLAY_TOKENS * min(2, setting.micro_batch)) * setting.uses_replay
-    replay = _REPLAY_COPIES * min(MAX_LOGITS_BYTES if setting.is_cpu else GPU_TILE_BYTES, replayed * row_bytes)
-    return max(tile, whole, replay)
+    replay = _REPLAY_COPIES * min(tile_bytes, replayed * row_bytes)
+    if setting.is_cpu and not (setting.has_whole_logits or setting.is_private):
+        return max(_LOSS_COPIES * min(tile_bytes, tokens * row_bytes), replay)
+    word_bytes = _TILE_BYTES * min(tokens, _TILE_TOKENS) + FLOAT32_BYTES * base.hidden_size  # logits and weights
+    fused = word_bytes * min(base.vocabulary, TILE_WORDS)
+    whole = _LOSS_COPIES * min(MAX_LOGITS_BYTES, tokens * row_bytes) * setting.is_cpu
+    return max(fused, whole, replay)

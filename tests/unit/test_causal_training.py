@@ -132,7 +132,7 @@ def head(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str
     if request.param == "fused head":
         monkeypatch.setattr(language_trainer, "TILED_DEVICES", ())
     if request.param == "tiles":
-        monkeypatch.setattr(logit_tiles, "_CPU_TILE_TOKENS", 3)
+        monkeypatch.setattr(logit_tiles, "CPU_TILE_TOKENS", 3)
     return str(request.param)
 
 
@@ -142,7 +142,7 @@ def test_tiles_give_the_same_update_as_whole_logits(tmp_path: Path, saved, monke
     start = random_adapter(site.model.spec, 4)
     found = []
     for height in (10**6, 3):
-        monkeypatch.setattr(logit_tiles, "_CPU_TILE_TOKENS", height)
+        monkeypatch.setattr(logit_tiles, "CPU_TILE_TOKENS", height)
         found.append(site.trained(start, **EXACT)[0])
     assert_close(*found)
     assert not same(found[0], start)

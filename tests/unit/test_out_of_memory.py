@@ -259,7 +259,8 @@ def test_answers_are_generated_in_batches_of_their_own_size(tmp_path: Path, fits
 
     def note(_: Any, __: Any, inputs: dict[str, Any]) -> None:
         allocate(len(inputs["input_ids"]), fits=fits)
-        sizes[bool(inputs.get("use_cache"))].add(len(inputs["input_ids"]))
+        if inputs["input_ids"].shape[1] > 1:  # finished answers leave the later steps
+            sizes[bool(inputs.get("use_cache"))].add(len(inputs["input_ids"]))
 
     model.base.base_model.register_forward_pre_hook(note, with_kwargs=True)
     given = Evaluate(str(tmp_path / "slice"), 4, 1.0, "float32", plan=EvaluationPlan(GENERATION, 4))

@@ -13,6 +13,7 @@ from plans import HIDDEN, LAYERS, LLAMA, SMALL, STEP, config_of, site
 
 from raflora.cli.planning.cost import AGGREGATION_FLOPS, FederationPlan, plan_federation, training_seconds
 from raflora.cli.planning.footprint import (
+    CPU_TILE_TOKENS,
     FRAMEWORK_BYTES,
     GPU_TILE_BYTES,
     MAX_LOGITS_BYTES,
@@ -232,7 +233,8 @@ def test_logits_memory_grows_up_to_the_height_of_a_tile() -> None:
 def test_the_trainer_makes_logits_in_tiles_above_the_same_size() -> None:
     language_trainer = pytest.importorskip("raflora.worker.trainer.tasks.language.language_trainer")
     assert (language_trainer.MAX_LOGITS_BYTES, language_trainer.TILE_WORDS) == (MAX_LOGITS_BYTES, TILE_WORDS)
-    assert import_module("raflora.worker.trainer.tasks.language.logit_tiles").GPU_TILE_BYTES == GPU_TILE_BYTES
+    tiles = import_module("raflora.worker.trainer.tasks.language.logit_tiles")
+    assert (tiles.GPU_TILE_BYTES, tiles.CPU_TILE_TOKENS) == (GPU_TILE_BYTES, CPU_TILE_TOKENS)
     assert "_CHUNKED_LOGPROB_CHUNK_SIZE" in inspect.getsource(language_trainer.trl_utils.add_fused_lm_head)
 
 
@@ -243,11 +245,17 @@ def test_the_logits_of_replay_and_of_a_cpus_shorter_texts_count(
     is_cpu: bool, uses_replay: bool, mebibytes: int
 ) -> None:
     base = replace(LLAMA, hidden_size=64)
-    plain = StepSetting(1, 1024, is_cpu=is_cpu, uses_replay=uses_replay)
+    plain = StepSetting(1, 1024, is_cpu=is_cpu, uses_replay=uses_replay, has_whole_logits=True)
     with_head, without = (
         footprint_of(SMALL, 4, base, each).activation_bytes for each in (replace(plain, is_language_model=True), plain)
     )
     assert with_head - without == mebibytes << 20
+
+
+@pytest.mark.parametrize(("uses_replay", "copies"), [(False, 3), (True, 5)])
+def test_a_cpu_holds_one_tile_of_a_causal_models_logits(uses_replay: bool, copies: int) -> None:
+    found = logits_bytes(2, tokens=128, is_cpu=True, uses_replay=uses_replay)
+    assert found == copies * 128 * 4 * LLAMA.vocabulary
 
 
 def test_what_checkpointing_keeps_is_counted_by_hand() -> None:

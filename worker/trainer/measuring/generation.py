@@ -30,6 +30,7 @@ Tokens = Sequence[int]
 _CPU_ANSWERS = 16
 _GPU_ANSWERS = 64
 _MOST_ANSWERS = 128
+_DIVISIBLE = 8  # a batch that does not fit is divided evenly
 _BATCH_BYTES = 1 << 30  # if every text had the most tokens
 _PROMPT_COPIES = 4  # of a feed-forward layer's activations, while the prompts are read
 _START_TOKENS = 4  # with which a decoder begins, at most
@@ -118,7 +119,9 @@ def answers_at_once(model: LanguageModel, num_tokens: int, fewest: int = _CPU_AN
 
 def first_answer_batch(model: LanguageModel, num_tokens: int) -> int:
     """Return how many answers a worker generates at once until memory runs out, whatever its training micro-batch."""
-    return answers_at_once(model, num_tokens) if model.device.type == "cpu" else _GPU_ANSWERS
+    if model.device.type != "cpu":
+        return _GPU_ANSWERS
+    return answers_at_once(model, num_tokens) // _DIVISIBLE * _DIVISIBLE
 
 
 def generate(model: LanguageModel, prompts: Sequence[Tokens], **options: Any) -> list[str]:

@@ -21,7 +21,7 @@ LOGIT_BYTES = 4  # losses are computed in float32
 # The most logits at once. A loss and its gradient take a few times as much.
 MAX_LOGITS_BYTES = 256 << 20
 GPU_TILE_BYTES = 16 << 20
-_CPU_TILE_TOKENS = 128  # more are no faster
+CPU_TILE_TOKENS = 128  # more are no faster
 
 type Inputs = Mapping[str, torch.Tensor]  # a batch with its `labels`
 type TileLoss = Callable[[torch.Tensor, slice], torch.Tensor]  # of logits [tokens, vocabulary] and their targets
@@ -105,7 +105,7 @@ def _targets_of(inputs: Inputs) -> torch.Tensor:
 
 
 def _tile_height(row_bytes: int, *, is_cpu: bool) -> int:
-    return max(1, min(_CPU_TILE_TOKENS, MAX_LOGITS_BYTES // row_bytes) if is_cpu else GPU_TILE_BYTES // row_bytes)
+    return max(1, min(CPU_TILE_TOKENS, MAX_LOGITS_BYTES // row_bytes) if is_cpu else GPU_TILE_BYTES // row_bytes)
 
 
 def _states_before_head(base: Any, forward: Callable[[], Any]) -> tuple[torch.Tensor, Any]:
