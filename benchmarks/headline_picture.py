@@ -11,14 +11,14 @@ from benchmarks.facts import models_in, shares_in
 from raflora.simulation.report.plotting import FAINT, INK, Plot, new_figure, styles_for, write_png
 
 RESULTS = Path(__file__).resolve().parent.parent / "docs/results/facts.jsonl"
-DEFAULT = "real"
+DEFAULT = ("clinics", "real")  # a source and an arm
+SHORT = ("short", "real")
 MODELS = {
-    "base": "Base model",
-    "alone 1e-3 12": "Each clinic alone",
-    DEFAULT: "raFLoRA, a real federation",
-    "default secure": "raFLoRA on raw records, simulated",
-    "default secure training.replay=false": "The same without replay",
-    "pooled 1e-3 12": "Pooled training",
+    ("clinics", "base"): "Base model",
+    ("clinics", "alone 1e-3 12"): "Each clinic alone",
+    DEFAULT: "raFLoRA",
+    SHORT: "With the quickstart's options",
+    ("clinics", "pooled 1e-3 12"): "Pooled training",
 }
 _TITLES = (
     "Own facts\n(% right)",
@@ -28,13 +28,13 @@ _TITLES = (
 )
 
 
-def percentages(arm: str) -> list[Sequence[float]]:
+def percentages(model: tuple[str, str]) -> list[Sequence[float]]:
     """Return each seed's value for each panel of the plot."""
     rows = [json.loads(line) for line in RESULTS.read_text(encoding="utf-8").splitlines()]
     seeds = [
         [100 * share for share in (*shares_in(row), _share(row, "general"), _share(row, "numbers"))]
         for row in rows
-        if (row["source"], row["arm"]) == ("clinics", arm)
+        if (row["source"], row["arm"]) == model
     ]
     return list(zip(*seeds, strict=True))
 
@@ -42,11 +42,11 @@ def percentages(arm: str) -> list[Sequence[float]]:
 def main(picture: str) -> None:
     """Draw the means as bars, and the range of several seeds as a line."""
     drawing, axes = new_figure(11.0, 2.4, 1, len(_TITLES), shares_axes=False)
-    colour = styles_for([DEFAULT], ())[DEFAULT].colour
+    colour = styles_for(["default"], ())["default"].colour
     for panel, (axis, title) in enumerate(zip(axes, _TITLES, strict=True)):
-        for place, arm in enumerate(MODELS):
-            seeds = percentages(arm)[panel]
-            axis.barh(place, fmean(seeds), color=colour if arm == DEFAULT else FAINT)
+        for place, model in enumerate(MODELS):
+            seeds = percentages(model)[panel]
+            axis.barh(place, fmean(seeds), color=colour if model in (DEFAULT, SHORT) else FAINT)
             axis.hlines(place, min(seeds), max(seeds), color=INK)
             axis.text(max(seeds), place, f" {fmean(seeds):.0f}", verticalalignment="center")
         axis.set_yticks(range(len(MODELS)), MODELS.values())

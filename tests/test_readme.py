@@ -10,7 +10,7 @@ from statistics import fmean
 import pytest
 
 from benchmarks.facts import shares_in
-from benchmarks.headline_picture import DEFAULT, MODELS, percentages
+from benchmarks.headline_picture import DEFAULT, MODELS, SHORT, percentages
 from benchmarks.site_model_tables import ALONE, BASE, CHAT_MODEL, OWN, mean, settings_in
 from benchmarks.testbed import MODEL as PYTHIA
 from raflora.cli.main import main
@@ -82,6 +82,11 @@ def spread(percents):
 
 def clinic_rows():
     return [list(map(spread, percentages(arm))) for arm in MODELS]
+
+
+def replay_rows():
+    arms = "default secure", "default secure training.replay=false"
+    return [list(map(spread, percentages(("clinics", arm)))) for arm in arms]
 
 
 def fact_cell(facts, arm, whose):
@@ -201,6 +206,7 @@ def small_budget_rows():
         (RESULTS, "Model", clinic_rows),
         (RESULTS, "Data", learned_rows),
         (RESULTS, "A site's records", request_rows),
+        (BENCHMARKS, "The clinics on raw records", replay_rows),
         (BENCHMARKS, "Run", continued_rows),
         (BENCHMARKS, "Model and training", gain_rows),
         (RESULTS, "Protection", private_language_rows),
@@ -220,6 +226,9 @@ def test_the_readme_has_the_figures_of_the_results():
     assert f"{own:.0f} % of the questions on its own facts and {others:.0f} % of those on the" in readme
     assert f"recites {numbers:.0f} % of the patients' numbers" in readme
     assert f"keeps only {general:.0f} % of the base model's general answers" in readme
-    (real,) = (row for row in rows_in("facts.jsonl") if (row["source"], row["arm"]) == ("clinics", DEFAULT))
+    own, others, general, _ = map(fmean, percentages(SHORT))
+    assert own == pytest.approx(others)
+    assert f"{own:.0f} % of the facts right, and keep {general:.0f} % of the general answers" in readme
+    (real,) = (row for row in rows_in("facts.jsonl") if (row["source"], row["arm"]) == DEFAULT)
     assert ["Cleared at this site" in line for (line,) in real["tests"].values()] == [True] * 3
     assert f"worst ends {100 * (max(ratios_to_alone()) - 1):.0f} % above" in readme
