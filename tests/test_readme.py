@@ -195,6 +195,15 @@ def private_language_rows():
     return [[f"{key[0]:,}", f"{100 * mean_of('right', key):.1f}", f"{mean_of('loss', key):.2f}"] for key in shown]
 
 
+def whole_way_rows():
+    cells = {
+        (row["arm"], row["scale"]): f"{row['seconds']:,.{int(row['seconds'] < 100)}f} s, {row['peak_gb']:.1f} GB"
+        for row in rows_in("whole-way.jsonl")
+    }
+    steps = "--help", "init", "deidentify", "federation", "predict", "predict in Python", "audit", "chat"
+    return [[cells.get((arm, scale), "-") for scale in (1, 10) for arm in (step, f"rival of {step}")] for step in steps]
+
+
 def small_budget_rows():
     rows = {row["arm"]: row for row in measured("epsilon.csv") if row["experiment"] == "epsilon-intents"}
     return [[figure_of(rows[f"{noise}-{epsilon}"]) for noise in ("own", "shared", "curator")] for epsilon in "31"]
@@ -213,6 +222,7 @@ def small_budget_rows():
         (BENCHMARKS, "Protection, task and metric", privacy_rows),
         (BENCHMARKS, "Model, sites and metric", small_rows),
         (BENCHMARKS, "Sites of the vision-language model", vision_rows),
+        (BENCHMARKS, "Step", whole_way_rows),
         (BENCHMARKS, "Epsilon", small_budget_rows),
     ],
 )
