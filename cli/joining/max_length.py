@@ -72,8 +72,8 @@ def _saving_memory(config: WorkerConfig) -> WorkerConfig:
 def _fits(length: int, survey: LengthSurvey, config: WorkerConfig, handshake: HandshakeResult) -> bool:
     """A GPU that runs out of memory falls back to single examples, but a host kills the trainer."""
     is_cpu = survey.device == "cpu"
-    spec = task_spec(handshake.model.task)
-    target = spec.target
+    task = task_spec(handshake.model.task)
+    target = task.target
     step = StepSetting(
         micro_batch=(config.batch_size or handshake.batch_size or 1) if is_cpu else 1,
         tokens=2 * length if target is Target.PREFERENCE else length,
@@ -81,7 +81,7 @@ def _fits(length: int, survey: LengthSurvey, config: WorkerConfig, handshake: Ha
         quantization=config.model.quantization,
         checkpoints_gradients=config.model.gradient_checkpointing,
         is_language_model=target in (Target.TEXT, Target.PREFERENCE),
-        has_whole_logits=target is Target.PREFERENCE or spec.is_encoder_decoder,
+        has_whole_logits=target is Target.PREFERENCE or task.is_encoder_decoder,
         extra_core_rank=handshake.extra_core_rank,
         uses_adapter_muon=handshake.uses_adapter_muon and not config.personalizes_with_adamw(handshake.model.task),
         is_private=config.policy.privacy is not None,

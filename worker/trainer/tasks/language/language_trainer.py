@@ -164,7 +164,7 @@ class LanguageTrainer(SFTTrainer):
                 sums = torch.stack((-found.log_probs.float().sum(dim=1), found.is_top1.float().sum(dim=1)), dim=1)
             else:
                 scores = torch.stack(scores_of_targets(model, inputs), dim=1).float()
-                sums = torch.stack([own.sum(dim=0) for own in scores.split(is_target.sum(dim=1).tolist())])
+                sums = torch.stack([own.sum(dim=0) for own in torch.split(scores, is_target.sum(dim=1).tolist())])
         return None, sums, is_target.sum(dim=1)
 
     @property
