@@ -67,7 +67,8 @@ def predict(
     /,
     *,
     out: Annotated[
-        Path | None, Parameter(help="The file to write: .csv, .tsv or .jsonl. With --compare, also .html or none.")
+        Path | None,
+        Parameter(help="The .csv, .tsv or .jsonl file to write. Only --compare needs none, and can write .html."),
     ] = None,
     compare: Annotated[bool, Parameter(help="Show a language model's answers without and with the adapter.")] = False,
     overwrite: Annotated[bool, Parameter(help="Replace the file of --out if it exists.")] = False,
