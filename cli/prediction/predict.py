@@ -68,7 +68,7 @@ def predict(
     *,
     out: Annotated[
         Path | None,
-        Parameter(help="The .csv, .tsv or .jsonl file to write. Only --compare needs none, and can write .html."),
+        Parameter(help="The .csv, .tsv or .jsonl file to write. With --compare: optional, or .html."),
     ] = None,
     compare: Annotated[bool, Parameter(help="Show a language model's answers without and with the adapter.")] = False,
     overwrite: Annotated[bool, Parameter(help="Replace the file of --out if it exists.")] = False,
