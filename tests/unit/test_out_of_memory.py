@@ -290,9 +290,9 @@ for line, mib in zip(requests, map(int, sys.argv[2:]), strict=True):
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="uses Linux memory limits")
 def test_a_process_that_runs_out_of_memory_continues_with_a_smaller_micro_batch(tmp_path: Path) -> None:
-    # The logits of a batch are 16 x 128 x 10,000 values, 82 MB, and a step holds several such tensors.
+    # A batch's feed-forward activations are 16 x 128 x 10,000 values, 82 MB, and a step holds several such tensors.
     save_bpe(tmp_path)
-    settings: Any = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    settings: Any = {"hidden_size": 8, "intermediate_size": 10_000, "num_hidden_layers": 1, "num_attention_heads": 2}
     LlamaForCausalLM(LlamaConfig(vocab_size=10_000, **settings)).save_pretrained(tmp_path)
     (tmp_path / "train.jsonl").write_text((json.dumps({"text": "Ada has apples. " * 60}) + "\n") * 20)
     config = WorkerConfig(
