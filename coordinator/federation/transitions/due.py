@@ -91,7 +91,8 @@ def _is_awaiting(state: State, opened: OpenRound) -> bool:
 def _due_between_rounds(state: State, now: float) -> Event | None:
     if state.phase is Phase.FINISHED:
         return FederationReopened() if _has_rounds_left(state) else due_scoring(state, now)
-    if state.phase is not Phase.WAITING_FOR_CLIENTS or state.is_paused:
+    is_held_back = state.is_paused and not state.has_trained_all  # a pause holds back rounds, but not the end
+    if state.phase is not Phase.WAITING_FOR_CLIENTS or is_held_back:
         return None
     rules = state.known_rules
     if state.is_evaluation_due:
