@@ -12,7 +12,7 @@ from raflora.common.text.durations import parse_duration
 from raflora.coordinator.adjustments import change_request
 from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.leaving import ClientLost
-from raflora.coordinator.federation.requests import ChangeRules, ChangeTraining, Tick
+from raflora.coordinator.federation.requests import ChangeRules, ChangeTraining, Pause, Tick
 from raflora.coordinator.federation.rounds import Update
 from raflora.coordinator.federation.rules import Timing
 from raflora.coordinator.federation.schedule import Training
@@ -141,3 +141,10 @@ def test_a_round_waits_for_the_restart_of_a_site_that_has_a_checkpoint(heard_at,
     state = at(state, heard_at + 90, progress_at=heard_at)
     assert (state.phase is Phase.TRAINING) == is_awaited
     assert at(state, heard_at + 1800, progress_at=heard_at).phase is Phase.AGGREGATING
+
+
+def test_a_paused_federation_ends_once_it_has_no_rounds_left():
+    rounds = [act for name in EVERYBODY for act in trains(name)]
+    paused = after(Pause(), *rounds, publishes(), start=started(num_rounds=3))
+    assert not paused.has_finished
+    assert after(ChangeTraining(TRAINING, {}, 1), start=paused).has_finished
