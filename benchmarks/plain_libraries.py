@@ -1,11 +1,13 @@
-"""What a user would write with transformers and PEFT alone, as the rivals of whole_way.py. It imports no raFLoRA.
+"""What a user would write with the usual libraries alone, as the rivals of whole_way.py. It imports no raFLoRA.
 
 python plain_libraries.py classify CHATS
+python plain_libraries.py anonymize CHATS
 python plain_libraries.py generate PROMPTS ADAPTER MAX_NEW_TOKENS
 """
 
 import json
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +23,21 @@ def classify(records: list[Any]) -> None:
     classifier: Any = transformers.pipeline("token-classification", _CLASSIFIER)
     texts = sorted((turn["content"] for record in records for turn in record["messages"]), key=len)
     print(classifier(texts, batch_size=_BATCH, aggregation_strategy="simple"))
+
+
+def anonymize(records: list[Any]) -> None:
+    """Replace the identifiers in every chat with Presidio, whose only recognizer is the same classifier."""
+    from presidio_analyzer.predefined_recognizers import HuggingFaceNerRecognizer  # noqa: PLC0415
+    from presidio_anonymizer import AnonymizerEngine  # noqa: PLC0415
+
+    texts = ["\n".join(turn["content"] for turn in record["messages"]) for record in records]
+    labels = {label.partition("-")[2] for label in transformers.AutoConfig.from_pretrained(_CLASSIFIER).label2id} - {""}
+    recognizer = HuggingFaceNerRecognizer(
+        model_name=_CLASSIFIER, label_mapping={label: label for label in labels}, chunk_size=max(map(len, texts))
+    )
+    anonymizer = AnonymizerEngine()
+    for text in texts:
+        print(anonymizer.anonymize(text, recognizer.analyze(text, recognizer.supported_entities)).text)
 
 
 def generate(records: list[Any], adapter: str, max_new_tokens: str) -> None:
@@ -40,4 +57,5 @@ def generate(records: list[Any], adapter: str, max_new_tokens: str) -> None:
 if __name__ == "__main__":
     task, file, *options = sys.argv[1:]
     rows = [json.loads(line) for line in Path(file).read_text().splitlines()]
-    classify(rows) if task == "classify" else generate(rows, *options)
+    programs: dict[str, Callable[..., None]] = {"classify": classify, "anonymize": anonymize, "generate": generate}
+    programs[task](rows, *options)

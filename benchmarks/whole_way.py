@@ -4,7 +4,8 @@ Three help desks (help_desks.py) train the last ten blocks of SmolLM2-135M-Instr
 that makes about 60 steps per site. Each step is a process on one thread, and its time includes its start. --scales 1
 has 45 chats per desk and 90 prompts. --scales 10 has ten times as many of both.
 
-A rival is a short program (plain_libraries.py) with the same model on the same input.
+A rival is a short program (plain_libraries.py) with the same model on the same input. The step "Presidio" runs only
+if --steps names it, and needs `pip install presidio-analyzer==2.2.367 presidio-anonymizer==2.2.362`.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 
@@ -28,6 +29,7 @@ _SEED = 7
 _RANK = 16
 _PASSES = {1: 4, 10: 1.2}  # by scale; a pass over few records trains each of them three times
 _ANSWER_TOKENS = "64"
+_PRESIDIO = "Presidio"
 _PLAIN = (sys.executable, str(Path(__file__).with_name("plain_libraries.py")))
 _IN_PYTHON = "import raflora; list(raflora.load({!r}, max_new_tokens={}).predict_file('prompts.jsonl'))"
 
@@ -41,7 +43,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     given = parser.parse_args(arguments)
     for scale in given.scales:
         steps = _steps(given.results.resolve().with_suffix("") / f"scale-{scale}", scale)
-        rows = run_missing_arms(given.results, {"scale": scale}, given.steps or steps, partial(_call, steps))
+        wanted = given.steps or [name for name in steps if name != _PRESIDIO]
+        rows = run_missing_arms(given.results, {"scale": scale}, wanted, partial(_call, steps))
     cells = itemgetter("arm", "scale", "seconds", "peak_gb")
     print_table(("step", "scale", "CPU seconds", "peak GB"), [list(map(str, cells(row))) for row in rows])
 
@@ -67,6 +70,7 @@ def _steps(folder: Path, scale: int) -> dict[str, Callable[[], Cost]]:
         "init": partial(_init, folder),
         "deidentify": partial(_deidentify, folder),
         "rival of deidentify": step(*_PLAIN, "classify", "chats.jsonl"),
+        _PRESIDIO: step(*_PLAIN, "anonymize", "chats.jsonl"),
         "federation": partial(_federation, folder / "federation", sites, _PASSES[scale]),
         "predict": step(*RAFLORA, "predict", state, *predicting),
         "predict in Python": step(sys.executable, "-c", _IN_PYTHON.format(state, _ANSWER_TOKENS)),
