@@ -40,6 +40,7 @@ _COMPANY_END = re.compile(rf" (?:{_ORGANIZATION})\b(?!:| (?i:id|no|number))")
 _LABEL = rf"\b(?:(?i:{ROLES})|(?<![a-z] )Name|(?i:(?:{ROLES}|full) name))\"?(?::| \|) \"?"
 _QUESTION = r"\b(?:your|full|last) name\b[^\n]{0,60}\n ?"
 _LABELED = re.compile(rf"(?:{_LABEL}|{_QUESTION})(?P<name>{CAPITALIZED},?(?:{NAME_PART.pattern}){{1,3}})(?! ?\w)")
+_NEAR_LABELED = re.compile(rf'(?:[:|] "?|\n ?){CAPITALIZED},? \w')  # a part of every match, and much faster to find
 _INTRODUCTION = re.compile(
     r"(?:\b(?:name is|name's|name:|this is|it'?s|i'?m|i am|mrs?\.?|ms\.?|dr\.?) |(?P<line>^|\n))$", re.I
 )
@@ -112,7 +113,7 @@ def is_company(text: str, end: int) -> bool:
 
 def labeled_names(text: str, lexicon: Lexicon) -> Iterator[Finding]:
     """Yield the full names after a label such as "Patient:", or in reply to a question for a name."""
-    for found in _LABELED.finditer(text):
+    for found in _LABELED.finditer(text) if _NEAR_LABELED.search(text) else ():
         if looks_like_name(found["name"], lexicon) and not all(map(lexicon.is_ordinary, folded(found["name"]).split())):
             yield Finding(*found.span("name"), Kind.NAME)
 
