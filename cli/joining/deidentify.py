@@ -147,9 +147,8 @@ def _print(report: Report) -> None:
         f"Replaced {total:,} identifier(s) in {report.changed_records:,} of {report.records:,} record(s), "
         f"and wrote {plain(report.out)}."
     )
-    width = len(f"{total:,}")
     sections: Sequence[tuple[str, Sequence[str]]] = [
-        ("replaced", [f"{count:>{width},} {kind.plural}" for kind, count in report.replaced.items() if count]),
+        ("replaced", [f"{kind.plural}: {count:,}" for kind, count in report.replaced.items() if count]),
         ("kept", [f"as your organization's own: {kinds_in_words(report.kept)}"] if report.kept else []),
         *((heading, [words]) for heading, words in report.method()),
         ("review", [f"{report.page} shows what was kept, unclear values, suspected misses and examples"]),
