@@ -19,6 +19,7 @@ from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.measuring.data_preview import survey_lengths
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
+from raflora.worker.trainer.tasks.language.language_trainer import cheapest_passes
 from raflora.worker.trainer.training import TrainingOptions, train
 from raflora.worker.trainer_protocol import LengthSurvey
 
@@ -68,6 +69,17 @@ def test_a_refusal_names_the_tokenizers_limit(tmp_path):
     preparation = model.task.prepare(tmp_path, model.base, (), DataConfig())
     with pytest.raises(DataError, match=r"tokenizer's model_max_length .*\(16 tokens\)"):
         preparation.examples([Row("", Path(), {"prompt": "why " * 30, "response": "so"})], is_training=True)
+
+
+@pytest.mark.parametrize(("shares_tokens", "expected"), [(False, [1, 1, 1, 1]), (True, [1, 3])])
+def test_a_cpu_pass_has_few_tokens_besides_those_that_its_examples_share(shares_tokens, expected):
+    lengths = torch.tensor([1500, 800, 800, 800])
+    mask = (torch.arange(1500) < lengths[:, None]).long()
+    tokens = (torch.arange(1500) >= 700) * torch.arange(1, 5)[:, None]
+    batch = {"input_ids": tokens, "labels": tokens, "attention_mask": mask}
+    passes = cheapest_passes(batch, shares_tokens=shares_tokens)
+    assert [len(each["input_ids"]) for each in passes] == expected
+    assert sum(int(each["attention_mask"].sum()) for each in passes) == lengths.sum()
 
 
 @pytest.mark.parametrize("memory_batch", [8, 2])

@@ -41,6 +41,7 @@ type Batch = Mapping[str, torch.Tensor]  # right-padded, each [examples, tokens]
 # The fixed cost of a forward and backward pass, in tokens. A GPU waits for its kernels to be launched.
 CPU_PASS_TOKENS = 32
 GPU_PASS_TOKENS = 512
+_CPU_MAX_TOKENS = 512  # of a pass. More would only take memory, since the products are at full speed from about 400
 _SHARED_PADDING = 0.3  # the cost of a padding token that the linear layers skip, over that of a real one
 
 
@@ -267,15 +268,22 @@ def sorted_batches(batches: Sequence[Batch], padding: Mapping[str, int]) -> list
 
 
 def cheapest_passes(batch: Batch, *, shares_tokens: bool) -> list[Batch]:
-    """Divide a sorted micro-batch wherever the padding that this saves costs more than another pass."""
+    """Divide a sorted micro-batch wherever the padding that this saves costs more than another pass.
+
+    On a CPU, a pass of several examples also has a limit of tokens, in which those that all of them share count once.
+    """
     lengths = batch["attention_mask"].sum(dim=1).tolist()
     tokens = batch["input_ids"]
     fixed = CPU_PASS_TOKENS if tokens.is_cpu else GPU_PASS_TOKENS
+    shared = 0
     if shares_tokens:  # each pass computes the common beginning again
-        fixed = int((fixed + tokens.eq(tokens[0]).all(dim=0).cumprod(dim=0).sum()) / _SHARED_PADDING)
+        shared = int(tokens.eq(tokens[0]).all(dim=0).cumprod(dim=0).sum())
+        fixed = int((fixed + shared) / _SHARED_PADDING)
+    most = _CPU_MAX_TOKENS if tokens.is_cpu else tokens.numel()
     best: list[tuple[int, list[int]]] = [(0, [0])]  # for the first n examples, the least cost and its boundaries
     for stop in range(1, len(lengths) + 1):
-        cost, start = min((best[n][0] + fixed + (stop - n) * lengths[n], n) for n in range(stop))
+        starts = [n for n in range(stop) if (stop - n) * (lengths[n] - shared) <= most] or [stop - 1]
+        cost, start = min((best[n][0] + fixed + (stop - n) * lengths[n], n) for n in starts)
         best.append((cost, [*best[start][1], stop]))
     return [
         {name: values[start:stop, : lengths[start]].contiguous() for name, values in batch.items()}
