@@ -10,8 +10,8 @@ REFUSALS = "declining harmful requests"
 SKILLS = (KNOWLEDGE, INSTRUCTIONS, REFUSALS)
 GLOBAL_ADAPTER = "The global adapter"
 WARNING = (
-    "Warning: this model has clearly lost some of these skills, so do not rely on it for those. Training with "
-    "`training.replay` keeps more, and so do examples of a lost skill in the data; see `raflora docs forgetting`."
+    "Warning: this model has clearly lost some of these skills, so do not rely on it for those. Examples of a "
+    "lost skill in the data keep more of it; see `raflora docs forgetting`."
 )
 _MAX_QUESTIONS = 1000
 # Any training changes a few answers that the base model barely gets right.
