@@ -1,8 +1,9 @@
 """The CPU time and peak memory of every command from `init` to `chat`: `python -m benchmarks.whole_way`.
 
 Three help desks (help_desks.py) train the last ten blocks of SmolLM2-135M-Instruct at rank 16, in a real federation
-that makes about 60 steps per site. Each step is a process on one thread, and its time includes its start. --scales 1
-has 45 chats per desk and 90 prompts. --scales 10 has ten times as many of both.
+in which the first makes about 60 steps. That desk's worker is timed. Each step is a process on one thread, and its time
+includes its start. --scales 1 has 45 chats per desk and 90 prompts. --scales 10 has ten times as many prompts, and
+ten times as many chats at the first desk.
 
 A rival is a short program (plain_libraries.py) with the same model on the same input. The step "Presidio" runs only
 if --steps names it, and needs `pip install presidio-analyzer==2.2.367 presidio-anonymizer==2.2.362`.
@@ -13,7 +14,7 @@ import argparse
 import shutil
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
@@ -55,7 +56,8 @@ def _call(steps: Mapping[str, Callable[[], Cost]], name: str) -> dict[str, Any]:
 
 def _steps(folder: Path, scale: int) -> dict[str, Callable[[], Cost]]:
     drawn = [help_desks.help_desks(_SEED + part) for part in range(scale)]
-    sites = [Site(name, [chat for chats, _ in drawn for chat in chats[name]], _RANK) for name in drawn[0][0]]
+    sites = [Site(name, chats, _RANK) for name, chats in drawn[0][0].items()]
+    sites[0] = replace(sites[0], records=[chat for chats, _ in drawn for chat in chats[sites[0].name]])
     prompts = [f"{each.text}{' Thanks.' * part}" for part, (_, questions) in enumerate(drawn) for each in questions]
     folder.mkdir(parents=True, exist_ok=True)
     write_records(folder / "chats.jsonl", sites[0].records)
@@ -98,12 +100,10 @@ def _deidentify(folder: Path) -> Cost:
 
 
 def _federation(folder: Path, sites: Sequence[Site], passes: float) -> Cost:
-    """Return the cost of all workers, from joining to their own models."""
+    """Return the cost of the first worker, from joining to its own model."""
     shutil.rmtree(folder, ignore_errors=True)
     options = ["--model", CHAT_MODEL, "--target-modules", help_desks.LAST_BLOCKS, "--passes", f"{passes:g}"]
-    costs = run_federation(folder, sites, options)
-    workers = [costs[site.name] for site in sites]
-    return Cost(round(sum(each.seconds for each in workers)), max(each.peak_gb for each in workers))
+    return run_federation(folder, sites, options)[sites[0].name]
 
 
 if __name__ == "__main__":
