@@ -11,14 +11,14 @@ from peft import LoraConfig, get_peft_model
 
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.trainer.model.base_model import digest_of_weights
-from raflora.worker.trainer.tasks.registry import task_named
+from raflora.worker.trainer.tasks.registry import auto_class_of
 
 
 def exported(folder: Path, task: str, labels: Sequence[str], used: Preprocessing | None) -> Any:
     """Write a random adapter for `folder/base` to `folder/adapter`, and return the stock PEFT model."""
     torch.manual_seed(1)
     head = {"num_labels": len(labels), "ignore_mismatched_sizes": True} if labels else {}
-    base = task_named(task).auto_class.from_pretrained(folder / "base", **head)
+    base = auto_class_of(task).from_pretrained(folder / "base", **head)
     saved = ["classifier"] if labels else []
     targets = [n for n, m in base.named_modules() if isinstance(m, torch.nn.Linear) and n not in (*saved, "lm_head")]
     model = get_peft_model(base, LoraConfig(r=2, target_modules=targets, modules_to_save=saved)).eval()

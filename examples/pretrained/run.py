@@ -251,13 +251,13 @@ def show_answers(task: Task, labels: Sequence[str], adapter: Path, records: Sequ
     from peft import PeftModel  # noqa: PLC0415 - slow to import
 
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
-    from raflora.worker.trainer.tasks.registry import task_named  # noqa: PLC0415
+    from raflora.worker.trainer.tasks.registry import auto_class_of  # noqa: PLC0415
 
     silence_libraries()
     options = {"id2label": dict(enumerate(labels)), "ignore_mismatched_sizes": True} if labels else {}
 
     def answers(trained: bool) -> list[str]:
-        model = task_named(task.kind).auto_class.from_pretrained(task.model, dtype="float32", **options)
+        model = auto_class_of(task.kind).from_pretrained(task.model, dtype="float32", **options)
         if trained:
             model = PeftModel.from_pretrained(model, adapter).merge_and_unload()
         return [predict(record) for predict in [asking(task, model)] for record in records]

@@ -30,6 +30,7 @@ from raflora.worker.adapter_files.peft_format import CONFIG_FILE, WEIGHTS_FILE, 
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model import merge
 from raflora.worker.trainer.model.base_model import digest_of_weights
+from raflora.worker.trainer.tasks.registry import auto_class_of
 from raflora.worker.trainer.tasks.task import ModelError
 
 pytestmark = [
@@ -137,7 +138,7 @@ def test_truncating_or_removing_the_adapter_changes_the_logits(name: str, made: 
 @pytest.mark.parametrize("name", KINDS)
 def test_a_truncated_merge_is_the_base_plus_the_truncated_product(name: str, made: Made) -> None:
     model = made.models[name]
-    auto_class = model.model.task.auto_class
+    auto_class = auto_class_of(model.model.task.name)
     base, merged = (
         auto_class.from_pretrained(at, **labelled(model)) for at in (model.base, made.folders[name, "merged-cut"])
     )
@@ -274,7 +275,7 @@ def test_shards_are_written_and_replaced_by_one_file(
         patched.setattr(merge, "MAX_SHARD_SIZE", "40KB")
         export(folder, *flags)
     assert len(list(folder.glob("model-*.safetensors"))) > 1
-    loaded = model.model.task.auto_class.from_pretrained(folder, local_files_only=True).eval()
+    loaded = auto_class_of(model.model.task.name).from_pretrained(folder, local_files_only=True).eval()
     np.testing.assert_allclose(
         loaded(**model.kind.inputs).logits.detach().numpy(), model.logits(), rtol=1e-4, atol=1e-5
     )

@@ -30,7 +30,7 @@ from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.model.shapes import head_of
 from raflora.worker.trainer.model.targets import is_under, layers_of_the_base, resolve_heads
-from raflora.worker.trainer.tasks.registry import task_named
+from raflora.worker.trainer.tasks.registry import auto_class_of
 from raflora.worker.trainer_protocol import ModelOrder
 
 pytestmark = [pytest.mark.torch, pytest.mark.slow]
@@ -62,7 +62,7 @@ def test_every_head_has_the_same_name_as_in_transformers(task: str, tmp_path: Pa
             found = head_of(ModelConfig(path=str(tmp_path / family), device="cpu"), order)
             config.num_labels = len(LABELS)
             with torch.device("meta"):
-                model = task_named(task).auto_class.from_config(config)
+                model = auto_class_of(task).from_config(config)
         if found != known:
             wrong.append(f"{family}: {found}, not {known}")
         heads = resolve_heads(model, known)  # a worker must find exactly the listed modules

@@ -93,7 +93,6 @@ def flat(adapter: Adapter) -> Any:
 def test_the_description_matches_the_implementation(site: Site) -> None:
     task = site.model.task
     spec = TASKS[task.name]
-    assert spec.auto_class in ("", task.auto_class.__name__)
     assert not labels_error(task.name, CASES[task.name].labels)
     assert bool(site.model.spec.tensors) == spec.has_head
     assert not any("lm_head" in module.name for module in site.model.spec.modules)

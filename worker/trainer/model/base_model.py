@@ -39,7 +39,7 @@ from raflora.worker.trainer.model.targets import (
 )
 from raflora.worker.trainer.modes import is_quantized
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
-from raflora.worker.trainer.tasks.registry import task_named
+from raflora.worker.trainer.tasks.registry import auto_class_of
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder
 
@@ -195,8 +195,7 @@ def from_checkpoint(
     if how.get("dtype") == "auto" and task_spec(task).target is Target.NUMBER and "quantization_config" not in how:
         how["dtype"] = "float32"  # an exported head predicts in the target's units, which 16 bits round too much
     try:
-        if not task_spec(task).auto_class:
-            task_named(task)  # importing the task registers its model type
+        auto_class_of(task)  # importing a class of our own registers its model type
         model_config = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
         base, found = model_class(task, model_config, layers).from_pretrained(
             folder,

@@ -9,7 +9,6 @@ from fnmatch import translate
 from math import prod
 from typing import Any
 
-import transformers
 from torch import nn
 from transformers import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, AutoModelForImageTextToText
 from transformers.pytorch_utils import Conv1D
@@ -22,7 +21,7 @@ from raflora.worker.adapter_files.layer_names import (
     is_refused_by_peft,
     outside_towers,
 )
-from raflora.worker.trainer.tasks.registry import task_named
+from raflora.worker.trainer.tasks.registry import auto_class_of
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder
 
@@ -40,8 +39,7 @@ def model_class(task: str, model_config: Any, layers: Iterable[str]) -> Any:
     is_wanted = task_spec(task).is_language_model and are_multimodal(layers)
     if is_wanted and type(model_config) in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING:
         return AutoModelForImageTextToText
-    name = task_spec(task).auto_class  # a task's own module may take seconds to import
-    return getattr(transformers, name) if name else task_named(task).auto_class
+    return auto_class_of(task)
 
 
 def resolve_targets(base: Any, order: ModelOrder) -> tuple[str, ...]:

@@ -13,8 +13,6 @@ import torch
 from torch.nn import functional
 from transformers import (
     AutoImageProcessor,
-    AutoModelForImageClassification,
-    AutoModelForSequenceClassification,
     DataCollatorWithPadding,
     EvalPrediction,
     default_data_collator,
@@ -33,7 +31,7 @@ from raflora.worker.data.progress import with_progress
 from raflora.worker.data.records.targets import ClassReader, TargetReader, target_reader
 from raflora.worker.data.site.summary import TextLengths
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.features import FeatureClassifier, collate_features
+from raflora.worker.trainer.tasks.features import collate_features
 from raflora.worker.trainer.tasks.image_scaling import scale_to
 from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.record_scores import RecordScores
@@ -129,7 +127,6 @@ class TextInput:
     """The part of a task type that reads a text or a text pair."""
 
     name: str
-    auto_class = AutoModelForSequenceClassification
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:
         """Load the tokenizer. A model without a padding token pads with its end-of-sequence token."""
@@ -143,7 +140,6 @@ class ImageInput:
     """The part of a task type that reads an image."""
 
     name: str
-    auto_class = AutoModelForImageClassification
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:
         """Load the image processor from the model's folder."""
@@ -170,7 +166,6 @@ class FeatureClassification(_Classification):
     """Classification of features that a frozen encoder computed in advance."""
 
     name = "feature-classification"
-    auto_class = FeatureClassifier
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:  # noqa: ARG002
         """Read the feature shape from the model's configuration. No other file is needed."""

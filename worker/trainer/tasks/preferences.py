@@ -83,7 +83,6 @@ class PreferenceTuning(ScoredTask):
     """The task of making a language model prefer the chosen response to the rejected one."""
 
     name = "dpo"
-    auto_class = CausalLanguageModel.auto_class
     trainer_class = _PreferenceTrainer
     evaluation_batch = 8
 

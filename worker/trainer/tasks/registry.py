@@ -5,6 +5,7 @@ common/tasks.py lists the task types. The model, data and training code does not
 
 from collections.abc import Sequence
 from importlib import import_module
+from typing import Any
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.tasks import TASKS
@@ -20,6 +21,13 @@ def task_named(name: str, labels: Sequence[str] = ()) -> TaskType:
     if hasattr(task, "labels"):
         task.labels = tuple(labels)
     return task
+
+
+def auto_class_of(name: str) -> Any:
+    """Return the class that loads the task's models. The task's own module, which may take seconds, is not imported."""
+    if named := TASKS[checked_name(name)].auto_class:
+        return getattr(import_module("transformers"), named)
+    return import_module(f"{__package__}.features").FeatureClassifier
 
 
 def checked_name(name: str) -> str:

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
-from transformers import AutoModelForSeq2SeqLM, DataCollatorWithPadding
+from transformers import DataCollatorWithPadding
 
 from raflora.common.lora.head_statistics import Numbers
 from raflora.common.reports.preprocessing import TEMPLATE, Preprocessing, fill_template
@@ -90,7 +90,6 @@ class Seq2Seq(TokenMetrics):
     """The task of writing a target text for a source text."""
 
     name = "seq2seq"
-    auto_class: Any = AutoModelForSeq2SeqLM
     trainer_class = _Seq2SeqTrainer
     evaluation_batch = 8
 

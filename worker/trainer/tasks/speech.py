@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from transformers import AutoFeatureExtractor, AutoModelForSpeechSeq2Seq, GenerationConfig, default_data_collator
+from transformers import AutoFeatureExtractor, GenerationConfig, default_data_collator
 
 from raflora.common.lora.head_statistics import Numbers
 from raflora.common.reports.combined_metrics import REFERENCE_WORDS
@@ -30,7 +30,6 @@ class SpeechToText(Seq2Seq):
     """The task of transcribing a recording."""
 
     name = "speech-to-text"
-    auto_class = AutoModelForSpeechSeq2Seq
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Any:
         """Load the feature extractor, and the tokenizer for the federation's language."""

@@ -51,7 +51,6 @@ class TaskType(Protocol):
     """The interface of a task type."""
 
     name: str
-    auto_class: Any  # a transformers class with from_pretrained
     trainer_class: Any  # ExactTrainer or similar: the gradient must not depend on the split into micro-batches
     evaluation_batch: int  # the maximum batch size; without gradients, more examples fit than in training
 

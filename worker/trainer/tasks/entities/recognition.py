@@ -17,7 +17,7 @@ import structlog
 import torch
 from nervaluate import Evaluator
 from torch.nn import functional
-from transformers import AutoModelForTokenClassification, DataCollatorForTokenClassification, EvalPrediction
+from transformers import DataCollatorForTokenClassification, EvalPrediction
 
 from raflora.common.reports.counting import count_entities
 from raflora.common.reports.counts import ClassCounts, CountLimits, entity_types
@@ -77,7 +77,6 @@ class TokenClassification:
     """The task of finding entities such as names, drugs or diagnoses in a text."""
 
     name = "token-classification"
-    auto_class = AutoModelForTokenClassification
     trainer_class = TokenTrainer
     evaluation_batch = 32
 

@@ -15,7 +15,6 @@ import datasets
 import structlog
 import torch
 from peft.tuners.tuners_utils import BaseTunerLayer
-from transformers import AutoModelForCausalLM
 from trl.data_utils import pack_dataset
 
 from raflora.common.reports.preprocessing import CHAT, PLAIN_TEXT, TEMPLATE, Preprocessing
@@ -90,7 +89,6 @@ class CausalLanguageModel(TokenMetrics):
     """The task of predicting the next token of a text, an answer or a chat turn."""
 
     name = "causal-lm"
-    auto_class: Any = AutoModelForCausalLM
     trainer_class = LanguageTrainer
     evaluation_batch = 8
 

@@ -12,7 +12,6 @@ from typing import Any
 
 import structlog
 from PIL import Image
-from transformers import AutoModelForImageTextToText
 
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.tasks import IMAGE_TEXT
@@ -68,7 +67,6 @@ class ImageTextToText(CausalLanguageModel):
     """The task of answering a question about images, or of describing them."""
 
     name = IMAGE_TEXT
-    auto_class = AutoModelForImageTextToText
     trainer_class = ImageTextTrainer
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:  # noqa: ARG002
