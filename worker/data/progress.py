@@ -13,7 +13,12 @@ progress_log = logging.getLogger(__name__)  # it has its own level, because join
 
 
 def with_progress[Item](
-    records: Iterable[Item], doing: str, now: Callable[[], float] = time.monotonic, *, total: int | None = None
+    records: Iterable[Item],
+    doing: str,
+    now: Callable[[], float] = time.monotonic,
+    *,
+    total: int | None = None,
+    unit: str = "records",
 ) -> Iterator[Item]:
     """Yield the records, and log at growing intervals how many are done."""
     total = len(records) if isinstance(records, Sized) else total
@@ -26,6 +31,6 @@ def with_progress[Item](
         due_seconds = seconds + min(seconds, _LONGEST_SECONDS)
         if total is not None:
             left = approximate_duration(seconds / done * (total - done))
-            progress_log.info(f"{doing}: {done:,} of {total:,} records, {left} left")
+            progress_log.info(f"{doing}: {done:,} of {total:,} {unit}, {left} left")
         else:
-            progress_log.info(f"{doing}: {done:,} records")
+            progress_log.info(f"{doing}: {done:,} {unit}")

@@ -73,7 +73,7 @@ class Case:
 class Cases:
     """The examples so far. Values are known by their keys."""
 
-    cases: list[Case] = field(default_factory=list)
+    by_example: list[list[Case]] = field(default_factory=list)  # an example's cases begin alike
     values: dict[str, Value] = field(default_factory=dict)  # of the cases' targets
     in_prompts: set[str] = field(default_factory=set)  # an encoder's input, which no model continues
     num_unsearched: int = 0
@@ -177,7 +177,8 @@ def _add_cases(found: Cases, case: Case, values: Sequence[Value], reader: Exampl
     for hidden in filter(None, (names, [value for value in given if value not in names])):
         text = reader.rewritten(case.text, partial(without_values, values=hidden))
         cases.append(replace(case, text=text, targets=list(_answered(text, values, hidden))))
-    found.cases += [each for each in cases if each.targets]
+    if cases := [each for each in cases if each.targets]:
+        found.by_example.append(cases)
     found.values |= {one.value.key: one.value for each in cases for one in each.targets}
 
 

@@ -17,6 +17,7 @@ from torch.nn import functional
 from raflora.common.tasks import Input, task_spec
 from raflora.worker.data.arrow_files import batched
 from raflora.worker.data.loading import Example
+from raflora.worker.data.progress import with_progress
 from raflora.worker.deidentification.document import plain_text
 from raflora.worker.deidentification.phrases import Phrases, Words, key_of
 from raflora.worker.deidentification.report import kinds_in_words
@@ -32,6 +33,7 @@ from raflora.worker.trainer.tasks.language.logit_tiles import scores_of_targets
 from raflora.worker.trainer.tasks.task import IGNORE_INDEX, Preparation, longest_input, tokenizer_in
 
 TEXT_BATCH = 4  # the logits over a whole vocabulary are large
+_TILED_BATCHES = 3  # are computed together if the logits exist only a tile at a time, and share more tokens
 _MAX_QUESTIONS = 256
 _MAX_NEW_TOKENS = 128
 _SPARE_TOKENS = 16  # for another wording of the answer
@@ -75,6 +77,12 @@ class _Test:
     recited: dict[str, Recited] = field(default_factory=dict)
     known_to_base: set[str] = field(default_factory=set)
 
+    @property
+    def is_plain(self) -> bool:
+        """Whether it is a language model that reads only text."""
+        spec = task_spec(self.model.task.name)
+        return spec.is_language_model and not spec.is_vision_language
+
     def note(self, key: str, case: Case, *, question: str, answer: str) -> None:
         value = self.found.values[key]
         self.recited[key] = Recited(value.text, value.kind, self.standings[key], case.where, question, answer)
@@ -87,17 +95,20 @@ def measure_recitation(
     reader = ExampleReader(getattr(preparation, "tokenizer", None) or tokenizer_in(model.folder), model.task.name)
     found = find_cases(personal, preparation, reader, pace)
     test = _Test(model, preparation, reader, found, personal.standings, pace)
-    cases = _new_values_first(found.cases)
+    cases = _new_values_first(found.by_example)
+    at_once = batch_size * _TILED_BATCHES if test.is_plain and batch_size > 1 else batch_size
     done = 0
-    while done < len(cases) and pace.has_time(done, len(cases), _LAST_START):
-        _continue(test, cases[done : done + batch_size])
-        done += batch_size
-    spec = task_spec(model.task.name)
-    questions = _questions(test, cases[:done]) if spec.is_language_model and not spec.is_vision_language else []
+    for batch in batched(with_progress(cases, "asking for identifiers", unit="texts"), at_once):
+        if not pace.has_time(done, len(cases), _LAST_START):
+            break
+        _continue(test, batch)
+        done += len(batch)
+    questions = _questions(test, cases[:done]) if test.is_plain else []
     num_asked = 0
     longest = max((len(one.prompt) + _answer_limit(one) for one in questions), default=1)
     with suppress(_TimeIsUpError):
-        for some in batched(questions, answers_at_once(model, longest) * batch_size // TEXT_BATCH):
+        shown = with_progress(questions, "asking for identifiers", unit="questions")
+        for some in batched(shown, answers_at_once(model, longest) * batch_size // TEXT_BATCH):
             _ask(test, some)
             num_asked += len(some)
     recited = {key: one for key, one in test.recited.items() if key not in test.known_to_base}
@@ -134,14 +145,16 @@ def target_scores(model: AdaptedModel, inputs: Mapping[str, Any]) -> Iterator[Ta
     return (TargetScores(*own) for own in zip(*parts, strict=True))
 
 
-def _new_values_first(cases: Sequence[Case]) -> list[Case]:
-    """Order the cases so that a time limit leaves out repeated and unsure values first."""
+def _new_values_first(by_example: Sequence[Sequence[Case]]) -> list[Case]:
+    """Order the examples so that a time limit leaves out repeated and unsure values first, and return their cases."""
     seen = Counter[str]()
     ranks = []
-    for case in cases:
-        ranks.append(min((one.value.is_unsure, seen[one.value.key]) for one in case.targets))
-        seen.update(one.value.key for one in case.targets)
-    return [cases[number] for number in sorted(range(len(cases)), key=ranks.__getitem__)]
+    for cases in by_example:
+        values = [one.value for case in cases for one in case.targets]
+        ranks.append(min((value.is_unsure, seen[value.key]) for value in values))
+        seen.update(value.key for value in values)
+    order = sorted(range(len(by_example)), key=ranks.__getitem__)
+    return [case for number in order for case in by_example[number]]
 
 
 def _continue(test: _Test, cases: Sequence[Case]) -> None:
@@ -160,8 +173,7 @@ def _continue(test: _Test, cases: Sequence[Case]) -> None:
 def _continued(test: _Test, cases: Sequence[Case]) -> list[tuple[Case, Target]]:
     model = test.model
     spec = task_spec(model.task.name)
-    is_plain = spec.is_language_model and not spec.is_vision_language
-    collator = LanguageCollator(test.reader.tokenizer) if is_plain else test.preparation.collator
+    collator = LanguageCollator(test.reader.tokenizer) if test.is_plain else test.preparation.collator
     batch = collator([_example_of(test, case) for case in cases])
     if spec.input is Input.AUDIO:  # the recording holds every identifier of its transcript
         batch["input_features"] = torch.zeros_like(batch["input_features"])
@@ -197,7 +209,7 @@ def _example_of(test: _Test, case: Case) -> Example:
     labels = [token if place in trained else IGNORE_INDEX for place, token in enumerate(ids)]
     if spec.is_vision_language:
         return {**case.source(), "input_ids": ids, "labels": labels}
-    end = min(most, len(case.text.tokens_before(max(one.part for one in case.targets) + 1)))
+    end = min(most, max(trained, default=0) + 1)
     return {"input_ids": ids[:end], "labels": labels[:end]}
 
 
