@@ -71,15 +71,16 @@ def test_a_refusal_names_the_tokenizers_limit(tmp_path):
         preparation.examples([Row("", Path(), {"prompt": "why " * 30, "response": "so"})], is_training=True)
 
 
-@pytest.mark.parametrize(("shares_tokens", "expected"), [(False, [1, 1, 1, 1]), (True, [1, 3])])
-def test_a_cpu_pass_has_few_tokens_besides_those_that_its_examples_share(shares_tokens, expected):
-    lengths = torch.tensor([1500, 800, 800, 800])
-    mask = (torch.arange(1500) < lengths[:, None]).long()
-    tokens = (torch.arange(1500) >= 700) * torch.arange(1, 5)[:, None]
-    batch = {"input_ids": tokens, "labels": tokens, "attention_mask": mask}
+@pytest.mark.parametrize(
+    ("shared", "own", "shares_tokens", "expected"),
+    [(50, 250, True, [2] * 4), (50, 250, False, [1] * 8), (50, 900, True, [1] * 8), (1500, 300, True, [8])],
+)
+def test_a_cpu_pass_has_few_tokens_unless_its_examples_share_many(shared, own, shares_tokens, expected):
+    tokens = (torch.arange(shared + own) >= shared) * torch.arange(1, 9)[:, None]
+    batch = {"input_ids": tokens, "labels": tokens, "attention_mask": torch.ones_like(tokens)}
     passes = cheapest_passes(batch, shares_tokens=shares_tokens)
     assert [len(each["input_ids"]) for each in passes] == expected
-    assert sum(int(each["attention_mask"].sum()) for each in passes) == lengths.sum()
+    assert torch.cat([each["input_ids"] for each in passes]).equal(tokens)
 
 
 @pytest.mark.parametrize("memory_batch", [8, 2])

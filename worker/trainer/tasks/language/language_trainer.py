@@ -41,7 +41,8 @@ type Batch = Mapping[str, torch.Tensor]  # right-padded, each [examples, tokens]
 # The fixed cost of a forward and backward pass, in tokens. A GPU waits for its kernels to be launched.
 CPU_PASS_TOKENS = 32
 GPU_PASS_TOKENS = 512
-_CPU_MAX_TOKENS = 512  # of a pass. More would only take memory, since the products are at full speed from about 400
+_CPU_MAX_TOKENS = 512  # of a pass; more take memory, and hardly make its matrix products faster
+_TOKENS_PER_SHARED = 4  # raise that limit, so that computing a long common beginning again stays cheap
 _SHARED_PADDING = 0.3  # the cost of a padding token that the linear layers skip, over that of a real one
 
 
@@ -270,7 +271,7 @@ def sorted_batches(batches: Sequence[Batch], padding: Mapping[str, int]) -> list
 def cheapest_passes(batch: Batch, *, shares_tokens: bool) -> list[Batch]:
     """Divide a sorted micro-batch wherever the padding that this saves costs more than another pass.
 
-    On a CPU, a pass of several examples also has a limit of tokens, in which those that all of them share count once.
+    On a CPU, a pass of several examples also has a limit of tokens, besides those that all of them share.
     """
     lengths = batch["attention_mask"].sum(dim=1).tolist()
     tokens = batch["input_ids"]
@@ -279,7 +280,7 @@ def cheapest_passes(batch: Batch, *, shares_tokens: bool) -> list[Batch]:
     if shares_tokens:  # each pass computes the common beginning again
         shared = int(tokens.eq(tokens[0]).all(dim=0).cumprod(dim=0).sum())
         fixed = int((fixed + shared) / _SHARED_PADDING)
-    most = _CPU_MAX_TOKENS if tokens.is_cpu else tokens.numel()
+    most = max(_CPU_MAX_TOKENS, _TOKENS_PER_SHARED * shared) if tokens.is_cpu else tokens.numel()
     best: list[tuple[int, list[int]]] = [(0, [0])]  # for the first n examples, the least cost and its boundaries
     for stop in range(1, len(lengths) + 1):
         starts = [n for n in range(stop) if (stop - n) * (lengths[n] - shared) <= most] or [stop - 1]
