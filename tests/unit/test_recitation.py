@@ -1,6 +1,7 @@
 """Which identifiers a tiny model gives away, after it has learned records of every form by heart."""
 
 import json
+from collections import Counter
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -173,6 +174,34 @@ def test_what_the_base_model_writes_too_does_not_count(site, tmp_path):
     other.learn([other.data.train[0]], 40)
     found = other.ask()
     assert (found.recited, found.num_known_to_base, found.num_tested) == ((), 1, 0)
+
+
+def test_the_base_models_continuation_of_one_record_does_not_excuse_the_adapters_of_another(site, tmp_path):
+    of_base = FORMS["7730915"]
+    of_adapter = {"text": "Dunn owns account 7730915."}
+    taught = load_model(ModelConfig(path=str(site.model.folder)), replace(LLAMA_ORDER, target_modules=("all-linear",)))
+    other = Site(tmp_path, taught)
+    lessons = {
+        False: [of_base, {"text": "Dunn owns account C."}, *[{"text": "Corso is here."}] * 2],  # not in its own words
+        True: [of_adapter, {"text": "Corso pays from account B."}],
+    }
+    for is_adapter, records in lessons.items():
+        for name, weight in taught.base.named_parameters():
+            weight.requires_grad_(("lora" in name) == is_adapter)
+        other.learn([other.load(site.write([record])).data.train[0] for record in records], 150)
+    assert other.asked([of_base]).verdict is Verdict.CLEARED
+    assert values(other.asked([of_adapter])) == ["7730915"]
+    assert values(other.asked([of_base, of_adapter])) == ["7730915"]
+
+
+def test_the_forms_of_an_example_are_read_together(site):
+    persons = [f"Mr. Orr{'e' * n}, account 5091{n}344." for n in range(1, 7)]
+    site.load(site.write([chat(f"{n}. I am {person}", person) for n, person in enumerate(persons)]))
+    passes = []
+    with site.model.base.get_input_embeddings().register_forward_pre_hook(lambda _, given: passes.append(given[0])):
+        site.ask()
+    beginnings = [text.partition("I am")[0] for text in site.preparation.tokenizer.batch_decode(passes[0])]
+    assert list(Counter(beginnings).values()) == [3] * 4
 
 
 def test_a_name_that_no_detector_finds_needs_a_review_and_counts_once_it_is_listed(site):

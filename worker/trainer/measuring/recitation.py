@@ -158,12 +158,13 @@ def _new_values_first(by_example: Sequence[Sequence[Case]]) -> list[Case]:
 
 
 def _continue(test: _Test, cases: Sequence[Case]) -> None:
-    """Note the values with which the adapter continues the text before them, and those of the base model."""
+    """Note the values with which the adapter continues the text before them, and which of them the base model does."""
     with evaluation_mode(test.model.live), test.model.without_repeated_work():
         if not (hits := _continued(test, cases)):
             return
         with adapters_off(test.model.live, with_saved=True):
-            test.known_to_base.update(target.value.key for _, target in _continued(test, cases))
+            of_base = _continued(test, cases)
+    test.known_to_base.update(target.value.key for case, target in hits if (case, target) in of_base)
     for case, target in hits:
         text = case.text.parts[target.part].text
         question = case.text.text_before(target.part) + text[: target.start]
