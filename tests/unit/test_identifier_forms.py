@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from raflora.common.errors import ConfigError
 from raflora.worker.config import DataConfig
+from raflora.worker.deidentification import names
 from raflora.worker.deidentification.columns import Columns, columns_in
 from raflora.worker.deidentification.dates import day_first_in
 from raflora.worker.deidentification.detection import Search, known_values
@@ -354,3 +355,9 @@ def test_any_escaped_word_in_any_markup_is_read_plainly_and_replaced_alone(words
     assert text.plain == " ".join(f"a{word}z" for word, *_ in words)
     edits = [text.in_original(Edit(*word.span(), "x")) for word in re.finditer(r"\w+", text.plain)]
     assert edited(text.original, edits) == " ".join(markup.format("x") for *_, markup in words)
+
+
+@pytest.mark.search
+@given(st.from_regex(names._LABELED))
+def test_the_quick_search_for_labeled_names_skips_none(text):
+    assert names._NEAR_LABELED.search(text)
