@@ -47,7 +47,7 @@ async def run(capsys, *arguments):
     return " ".join(said.out.split())
 
 
-async def federate(capsys, flags, sites, *, records=32, task="causal-lm", overrides=()):
+async def federate(capsys, flags, sites, *, records=32, task="causal-lm", overrides=(), start=None):
     """Run two rounds in the current folder. Return the consent texts by site, the status and the rounds."""
     model = str(CASES[task].save(Path.cwd() / "model"))
     with socket.create_server(("", 0)) as probe:
@@ -67,7 +67,7 @@ async def federate(capsys, flags, sites, *, records=32, task="causal-lm", overri
             own = ('home="off"', f"data.test={json.dumps(str(data))}", "data.replace_identifiers=false")
             file = await ensure_settings(joining, (*own, *settings))
             consents[name] = " ".join(capsys.readouterr().out.split())
-            workers.append(work(settings_of(WorkerConfig, file)))
+            workers.append(start(file) if start else work(settings_of(WorkerConfig, file)))
         await asyncio.gather(*workers)
         operator = ("--identity", "fed/operator")
         await run(capsys, "export", "adapter", "--model", model, *operator)
@@ -277,7 +277,7 @@ async def test_a_worker_of_recipe_5_that_is_killed_after_training_sends_the_same
         (tmp_path / name).mkdir()
         monkeypatch.chdir(tmp_path / name)
         overrides = ("rounds.num_rounds=3", "rounds.evaluate_every=0")
-        await federate(capsys, ("--recipe", "5"), {"a": ()}, start, overrides=overrides)
+        await federate(capsys, ("--recipe", "5"), {"a": ()}, overrides=overrides, start=start)
         sent.append([each["digest"] for each in egress.read_entries(Path("a"))[0] if each["kind"] == "update"])
     assert sent[0] == sent[1]
     assert len(set(sent[0])) == 3
