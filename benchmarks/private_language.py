@@ -109,7 +109,7 @@ def _run(given: argparse.Namespace, arm: str) -> dict[str, Any]:
             case ["base"]:
                 return _figures(bed, initial_adapter(bed.work.spec, 1, 0)) | {"constant": _constant_share(bed)}
             case ["default" | "deidentified", *words]:
-                adapter = federate(bed, "default", words, GLOBAL_RANK).checkpoint.adapter
+                adapter = federate(bed, "default", ["secure", *words], GLOBAL_RANK).checkpoint.adapter
                 return _figures(bed, adapter) | {"changed_records": sum(map(ne, original, trained, strict=True))}
             case ["own-noise" | "shared-noise" as noise, *sample]:
                 privacy = PrivacySection(epsilon=_EPSILON, shared_noise=noise == "shared-noise")

@@ -14,7 +14,7 @@ import argparse
 import shutil
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
@@ -39,19 +39,24 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run the steps, and print all results of the file."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--scales", type=int, nargs="+", choices=_PASSES, default=list(_PASSES))
-    parser.add_argument("--steps", nargs="*", help="default: all")
+    parser.add_argument(
+        "--steps", nargs="*", help="as the results name them, such as predict or --steps=--help; default: all"
+    )
     parser.add_argument("--results", type=Path, default=Path("runs/whole-way.jsonl"))
     given = parser.parse_args(arguments)
     for scale in given.scales:
         steps = _steps(given.results.resolve().with_suffix("") / f"scale-{scale}", scale)
         wanted = given.steps or [name for name in steps if name != _PRESIDIO]
+        if unknown := set(wanted) - steps.keys():
+            parser.error(f"no step is called {', '.join(sorted(unknown))}; there are: {', '.join(steps)}")
         rows = run_missing_arms(given.results, {"scale": scale}, wanted, partial(_call, steps))
-    cells = itemgetter("arm", "scale", "seconds", "peak_gb")
+    cells = itemgetter("arm", "scale", "cpu_seconds", "peak_gb")
     print_table(("step", "scale", "CPU seconds", "peak GB"), [list(map(str, cells(row))) for row in rows])
 
 
 def _call(steps: Mapping[str, Callable[[], Cost]], name: str) -> dict[str, Any]:
-    return asdict(steps[name]())
+    cost = steps[name]()
+    return {"cpu_seconds": cost.seconds, "peak_gb": cost.peak_gb}
 
 
 def _steps(folder: Path, scale: int) -> dict[str, Callable[[], Cost]]:

@@ -197,8 +197,9 @@ def private_language_rows():
 
 def whole_way_rows():
     cells = {
-        (row["arm"], row["scale"]): f"{row['seconds']:,.{int(row['seconds'] < 100)}f} s, {row['peak_gb']:.1f} GB"
+        (row["arm"], row["scale"]): f"{seconds:,.{int(seconds < 100)}f} s, {peak:.{1 + (peak < 1)}f} GB"
         for row in rows_in("whole-way.jsonl")
+        for seconds, peak in [(row["cpu_seconds"], row["peak_gb"])]
     }
     steps = "--help", "init", "deidentify", "federation", "predict", "predict in Python", "audit", "chat"
     return [[cells.get((arm, scale), "-") for scale in (1, 10) for arm in (step, f"rival of {step}")] for step in steps]

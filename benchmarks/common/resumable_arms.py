@@ -20,7 +20,7 @@ def run_missing_arms(
             continue
         started = time.process_time()
         found = run(arm)
-        rows.append({**key, **found, "cpu_seconds": round(time.process_time() - started)})
+        rows.append({**key, "cpu_seconds": round(time.process_time() - started), **found})
         with results.open("a") as file:
             print(json.dumps(rows[-1]), file=file)
     return rows
