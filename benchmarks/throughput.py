@@ -1,6 +1,6 @@
 """Measure trained tokens per second on chats whose lengths differ 20-fold, beside trl with and without packing.
 
-    python -m benchmarks.throughput                                                        about three minutes
+    python -m benchmarks.throughput                                                        several minutes
     python -m benchmarks.throughput --device cuda --shape llama-3.2-3b --layers 28 --records 160
 
 All arms make one pass over the same chats with LoRA of rank 8 on all linear layers, and train on the same tokens: those
