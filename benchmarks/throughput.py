@@ -1,14 +1,11 @@
-"""Measure trained tokens per second on chats whose lengths differ 20-fold, beside trl with and without packing.
+"""Measure trained tokens per CPU second on chats whose lengths differ 20-fold, beside trl with and without packing.
 
-    python -m benchmarks.throughput                                                        several minutes
-    python -m benchmarks.throughput --device cuda --shape llama-3.2-3b --layers 28 --records 160
+    python -m benchmarks.throughput    several minutes
 
-All arms make one pass over the same chats with LoRA of rank 8 on all linear layers, and train on the same tokens: those
-of the answers. The model has random weights and SmolLM2's tokenizer. The worker takes the default's steps, with core
-matrices and Muon. With packing, trl gets about as many tokens per step as the others.
-
-A CPU computes in float32, and its CPU time counts. A GPU computes in bfloat16, and the elapsed time of a second pass
-counts, since the first one compiles kernels.
+All arms make one pass over the same chats with LoRA of rank 8 on all linear layers, in float32, and train on the same
+tokens: those of the answers. The model has the tokenizer and the layer sizes of SmolLM2-135M, and `--layers 30` gives
+it all layers. The worker takes the default's steps, with core matrices and Muon. With packing, trl
+gets about as many tokens per step as the others.
 """
 
 import argparse
@@ -22,12 +19,10 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import NamedTuple
 
-import torch
 from peft import LoraConfig
 from transformers import PrinterCallback
 
 from benchmarks.common.chats import save_model, stock_trainer, write_chats
-from benchmarks.common.models import SHAPES, sizes_of
 from benchmarks.common.report import print_table
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.versions import WITH_ADAPTER_MUON
@@ -35,7 +30,6 @@ from raflora.common.system.memory import keep_freed_tensors
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.reading import read_rows
-from raflora.worker.trainer.accelerator import avoid_attention_plans
 from raflora.worker.trainer.dry_run import put_adapter
 from raflora.worker.trainer.general_chat import general_chat
 from raflora.worker.trainer.model.adapter import load_model
@@ -64,44 +58,26 @@ class Pass(NamedTuple):
     seconds: float
 
 
-class Job(NamedTuple):
-    """What all arms train, and where."""
-
-    model: Path
-    chats: Path
-    device: str
-
-    @property
-    def dtype(self) -> str:
-        """The precision of the base model."""
-        return "float32" if self.device == "cpu" else "bfloat16"
-
-
 def main() -> None:
     """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name, default in (("records", 48), ("layers", 4), ("global-rank", 128), ("turns", 1)):
         parser.add_argument(f"--{name}", type=int, default=default)
-    parser.add_argument("--shape", choices=list(SHAPES), default="smollm2-135m")
-    parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu")
     given = parser.parse_args()
     _quiet()
     with tempfile.TemporaryDirectory() as scratch:
-        sizes = sizes_of(given.shape) | {"num_hidden_layers": given.layers}
-        with torch.device(given.device):
-            folder = save_model(Path(scratch, "model"), **sizes)
+        folder = save_model(Path(scratch, "model"), num_hidden_layers=given.layers)
         (folder / "chat_template.jinja").write_text(TEMPLATE)
         chats = write_chats(Path(scratch, "chats.jsonl"), given.records, words=(9, 400))
         lengths = list(map(len, stock_trainer(folder, chats).train_dataset["input_ids"]))
         rows_per_step = max(1, round(BATCH * statistics.mean(lengths) / MAX_LENGTH))
-        arms: dict[str, Callable[[Job], Pass]] = {
+        arms: dict[str, Callable[[Path, Path], Pass]] = {
             "raFLoRA": partial(_worker, global_rank=given.global_rank, has_replay=False),
             "raFLoRA with replay": partial(_worker, global_rank=given.global_rank, has_replay=True),
             "trl": partial(_trl, packing=False, batch=BATCH),
             "trl with packing": partial(_trl, packing=True, batch=rows_per_step),
         }
-        job = Job(folder, chats, given.device)
-        turns = [{name: _in_own_process(arm, job) for name, arm in arms.items()} for _ in range(given.turns)]
+        turns = [{name: _in_own_process(arm, folder, chats) for name, arm in arms.items()} for _ in range(given.turns)]
     rates = {name: statistics.median(turn[name].trained_tokens / turn[name].seconds for turn in turns) for name in arms}
     best = max(rates["trl"], rates["trl with packing"])
     print(f"{sum(lengths):,} tokens, {min(lengths)} to {max(lengths)} per chat")
@@ -111,10 +87,10 @@ def main() -> None:
     print_table(("arm", "trained tokens", "per second", "over the faster trl"), rows)
 
 
-def _in_own_process(arm: Callable[[Job], Pass], job: Job) -> Pass:
+def _in_own_process(arm: Callable[[Path, Path], Pass], folder: Path, chats: Path) -> Pass:
     """The worker tunes the memory allocator of its process."""
     with ProcessPoolExecutor(1, get_context("spawn"), _quiet) as process:
-        return process.submit(arm, job).result()
+        return process.submit(arm, folder, chats).result()
 
 
 def _quiet() -> None:
@@ -122,51 +98,34 @@ def _quiet() -> None:
     set_up_logs("text", "error")
 
 
-def _worker(job: Job, *, global_rank: int, has_replay: bool) -> Pass:
+def _worker(folder: Path, chats: Path, *, global_rank: int, has_replay: bool) -> Pass:
     keep_freed_tensors()
     order = ModelOrder("causal-lm", (), ("all-linear",), (), RANK, 0, extra_core_rank=global_rank)
-    model = load_model(
-        ModelConfig.model_validate({"path": str(job.model), "device": job.device, "dtype": job.dtype}), order
-    )
+    model = load_model(ModelConfig(path=str(folder), device="cpu", dtype="float32"), order)
     config = DataConfig(max_length=MAX_LENGTH, batch_by_length=True)  # as joining sets it
-    preparation = model.task.prepare(job.model, model.base, (), config)
-    examples = preparation.examples(list(read_rows(job.chats)), is_training=True).examples
+    preparation = model.task.prepare(folder, model.base, (), config)
+    examples = preparation.examples(list(read_rows(chats)), is_training=True).examples
     put_adapter(model, RANK, global_rank - RANK, has_extra_core=True)
-    chat = general_chat(model, tokenizer_in(job.model)) if has_replay else None
+    chat = general_chat(model, tokenizer_in(folder)) if has_replay else None
     replay = ReplaySource(model, chat, "site", examples).write() if chat else None
     options = TrainingOptions(replay=replay, shares_tokens=True)
     plan = TrainingPlan(1e-3, 0, 1.0, BATCH, 0.0, 1.0, 0, 0, uses_adapter_muon=True, recipe_name=WITH_ADAPTER_MUON)
-    one_pass = partial(
-        train, model, examples, plan, collator=preparation.collator, report=lambda *_: None, options=options
-    )
-    seconds = _seconds(one_pass, job.device)
+    began = time.process_time()
+    train(model, examples, plan, collator=preparation.collator, report=lambda *_: None, options=options)
+    seconds = time.process_time() - began
     return Pass(sum(label >= 0 for example in examples for label in example["labels"]), seconds)
 
 
-def _trl(job: Job, *, packing: bool, batch: int) -> Pass:
+def _trl(folder: Path, chats: Path, *, packing: bool, batch: int) -> Pass:
     lora = LoraConfig(r=RANK, target_modules="all-linear")
     settings = {"max_length": MAX_LENGTH, "per_device_train_batch_size": batch, "num_train_epochs": 1}
-    settings |= {"assistant_only_loss": True, "use_cpu": job.device == "cpu", "bf16": job.dtype == "bfloat16"}
-    trainer = stock_trainer(
-        job.model, job.chats, lora, packing=packing, model_init_kwargs={"dtype": job.dtype}, **settings
-    )
-    avoid_attention_plans()  # as the worker does
+    settings |= {"assistant_only_loss": True}
+    trainer = stock_trainer(folder, chats, lora, packing=packing, model_init_kwargs={"dtype": "float32"}, **settings)
     trainer.remove_callback(PrinterCallback)
-    seconds = _seconds(trainer.train, job.device)
+    began = time.process_time()
+    trainer.train()
+    seconds = time.process_time() - began
     return Pass(sum(int((each["labels"] >= 0).sum()) for each in trainer.get_train_dataloader()), seconds)
-
-
-def _seconds(one_pass: Callable[[], object], device: str) -> float:
-    if device == "cpu":
-        began = time.process_time()
-        one_pass()
-        return time.process_time() - began
-    one_pass()
-    torch.cuda.synchronize()
-    began = time.perf_counter()
-    one_pass()
-    torch.cuda.synchronize()
-    return time.perf_counter() - began
 
 
 if __name__ == "__main__":

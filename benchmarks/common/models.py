@@ -18,7 +18,6 @@ _SIZES = (
     *("num_key_value_heads", "intermediate_size", "vocab_size"),
 )
 SHAPES: Mapping[str, tuple[int, ...]] = {
-    "smollm2-135m": (576, 30, 9, 3, 1536, 49152),
     "llama-3.2-3b": (3072, 28, 24, 8, 8192, 128256),
     "llama-3.1-8b": (4096, 32, 32, 8, 14336, 128256),
     "small": (256, 6, 8, 4, 768, 2560),  # similar proportions (an eighth of the weights in the head), for a CPU
@@ -53,15 +52,11 @@ def write_out(given: argparse.Namespace, **measured: Sequence[Mapping[str, Any]]
     given.out.write_text(json.dumps(content, indent=2) + "\n", encoding="utf-8")
 
 
-def sizes_of(shape: str) -> dict[str, Any]:
-    """Return the configuration's settings that make up this shape."""
-    return dict(zip(_SIZES, SHAPES[shape], strict=True))
-
-
 def config_of(shape: str) -> LlamaConfig:
     """Return the configuration of a model of this shape."""
+    sizes: dict[str, Any] = dict(zip(_SIZES, SHAPES[shape], strict=True))
     return LlamaConfig(
-        **sizes_of(shape), tie_word_embeddings=True, max_position_embeddings=LONGEST, bos_token_id=0, eos_token_id=1
+        **sizes, tie_word_embeddings=True, max_position_embeddings=LONGEST, bos_token_id=0, eos_token_id=1
     )
 
 
