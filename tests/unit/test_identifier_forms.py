@@ -297,6 +297,19 @@ def test_a_name_is_found_whole_and_ends_where_it_ends(text, marked, names):
     assert found_in(text, marked=[(marked, "PER")]) == names
 
 
+@pytest.mark.parametrize(
+    ("text", "names"),
+    [
+        ("customer: will hope\nHello Will, hold Reset.", ["will hope", "Will"]),
+        ("its will brask here\nThanks Will.", ["will brask", "Will"]),
+        ("customer: will this work?\nHi Will! Yes, it will.", ["Will"]),
+        ("customer: will hope help?\nDear Guest, it will.", []),
+    ],
+)
+def test_an_ordinary_word_by_which_somebody_is_greeted_is_a_name(text, names):
+    assert found_in(text) == names
+
+
 def test_a_value_has_one_replacement_in_any_case():
     line = "Mr. Ulvi Brask, account KT-73920158, 07700 900123, 9 Mill Close, Ely CB7 4DL, Ulvi.Brask@Gmail.com"
     first, second = clean(f"{line}\n{line.lower()}").split("\n")
