@@ -22,12 +22,12 @@ from raflora.coordinator.settings_rules import rules_of
 SITES = {ADA: (20_000, 1.0), BOB: (5_000, 30.0), CEM: (2_000, 30.0)}  # records, and records per second
 
 
-def settings_with(local_steps=0, optimizer="adamw", momentum=0.0, decay="linear", **rounds):
+def settings_with(local_steps=0, optimizer="adamw", momentum=0.0, decay="linear", global_rank=2, **rounds):
     rounds = {"passes": 3, "min_clients": 3, "round_deadline_seconds": 1e7, **rounds}
     training = {"learning_rate": 1e-3, "batch_size": 8, "local_steps": local_steps, "optimizer": optimizer}
     training |= {"decay": decay, "epoch_parts": 3 if decay == "cooldown" else 1}
     model = {"base_model": "tiny", "task": "causal-lm"}
-    adapter = {"target_modules": ["q_proj"], "global_rank": 2}
+    adapter = {"target_modules": ["q_proj"], "global_rank": global_rank}
     adapter |= {"core": True, "download": "whole"} if momentum else {}
     return CoordinatorConfig(
         name="passes",
@@ -61,9 +61,9 @@ class Run:
     def ask(self, *acts):
         self.state = after(*(At(self.now, act) for act in acts), start=self.state)
 
-    def join(self, name, records, speed, fewest=1):
+    def join(self, name, records, speed, fewest=1, rank=2):
         self.sites[name] = records, Speed(speed)
-        self.ask(Join(name, name, Profile(2, records, min_round_examples=fewest)))
+        self.ask(Join(name, name, Profile(rank, records, min_round_examples=fewest)))
 
     def set(self, key, value):
         self.ask(change_request(self.config, self.state, {key: str(value)}))

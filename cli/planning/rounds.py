@@ -31,7 +31,7 @@ def with_sized_training(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]
         return inputs, ()
     is_known = all(site.knows_examples for site in inputs.sites)
     records = [site.profile.num_examples for site in inputs.sites if is_known]
-    training = sized(rules.training, rules, records)
+    training = sized(rules.training, rules, records, min(site.rank for site in inputs.sites))
     passes = training.passes or 0.0
     most = 0.0 if rules.finish_in_seconds else most_passes(rules.planning, training, records)
     limit = rules.planning.max_passes or 0.0

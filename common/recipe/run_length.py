@@ -7,7 +7,9 @@ docs/decisions/0045 has the reasons.
 from collections.abc import Sequence
 from math import sqrt
 
+from raflora.common.recipe.adapter_steps import rank_factor
 from raflora.common.recipe.round_plan import blocks_per_part
+from raflora.common.recipe.versions import VERSIONS, WITH_ADAPTER_MUON
 
 USUAL_LEARNING_RATE = 1e-3  # what `raflora init` writes for a language model; only this one is raised
 GROWTH = 1.5  # of the passes, so that the next decision comes where the run would have ended
@@ -23,6 +25,12 @@ def repeats_per_pass(records: Sequence[int], epoch_parts: int, batch_size: int) 
     return trained / sum(records) if trained else 1.0
 
 
-def rate_in_short_run(trained_records: float) -> float:
-    """Return the factor on the learning rate. A run's noise grows with the root of its length."""
-    return round(min(_MAX_RATE_FACTOR, max(1.0, sqrt(_USUAL_RECORDS / trained_records))), 1)
+def rate_in_short_run(trained_records: float, rank_share: float) -> float:
+    """Return the factor on the learning rate. A run's noise grows with the root of its length.
+
+    A site with a small share of the global rank takes longer steps already. Both factors together stay within the limit
+    of that one, since still longer steps destroy what the base model knows.
+    """
+    recipe = VERSIONS[WITH_ADAPTER_MUON]
+    most = min(_MAX_RATE_FACTOR, recipe.max_rank_factor / rank_factor(recipe, rank_share))
+    return round(min(most, max(1.0, sqrt(_USUAL_RECORDS / trained_records))), 1)

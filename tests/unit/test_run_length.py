@@ -83,6 +83,14 @@ def test_few_records_get_a_higher_rate_and_are_trained_no_more_often_than_the_li
     assert run.state.training.has_few_records
 
 
+@pytest.mark.parametrize(("lowest", "rate"), [(128, 2e-3), (32, 2e-3), (16, 1.4e-3), (8, 1e-3), (4, 1e-3)])
+def test_the_rate_is_raised_less_if_a_low_rank_has_made_the_steps_longer(lowest, rate):
+    run = run_with(falling, falling, sites={}, global_rank=128)
+    for (name, site), rank in zip(CLINICS.items(), (128, lowest, 128), strict=True):
+        run.join(name, *site, rank=rank)
+    assert max(rates_of(run.until())) == pytest.approx(rate)
+
+
 def test_a_rate_that_the_operator_has_chosen_is_not_raised():
     run = Run({}, optimizer="muon", momentum="auto", decay="cooldown", adapt_to_size=True)
     run.set("training.learning_rate", 5e-3)

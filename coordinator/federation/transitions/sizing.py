@@ -14,8 +14,8 @@ from raflora.coordinator.federation.transitions.extension import most_passes, pl
 from raflora.coordinator.federation.workload import records_in, rounds_for
 
 
-def sized(training: Training, rules: Rules, records: Sequence[int]) -> Training:
-    """Return the settings for sites with these numbers of records."""
+def sized(training: Training, rules: Rules, records: Sequence[int], lowest_rank: int) -> Training:
+    """Return the settings for sites with these numbers of records, of which one trains only this rank."""
     planning = rules.planning
     if not (planning and training.passes and _are_few(planning, records)):
         return training
@@ -28,7 +28,8 @@ def sized(training: Training, rules: Rules, records: Sequence[int]) -> Training:
     else:
         repeats = repeats_per_pass(records, planning.epoch_parts, training.batch_size)
         usual = replace(planning, max_passes=min(USUAL_REPEATS, planning.max_passes or 0.0))
-        factor = rate_in_short_run(most_passes(usual, training, records) * repeats * sum(records))
+        trained_records = most_passes(usual, training, records) * repeats * sum(records)
+        factor = rate_in_short_run(trained_records, lowest_rank / rules.global_rank)
     return replace(training, learning_rate=factor * training.learning_rate, passes=passes, has_few_records=True)
 
 
@@ -45,7 +46,7 @@ def sized_passes(state: State, rules: Rules) -> float:
     """Return the passes that edited settings amount to, so that a higher setting never gives fewer."""
     training = rules.training
     if training and state.training and state.training.has_few_records:
-        training = sized(training, rules, records_in(state))
+        training = sized(training, rules, records_in(state), _lowest_rank(state))
     return (training and training.passes) or 0.0
 
 
@@ -64,7 +65,7 @@ def due_sizing(state: State) -> TrainingChanged | None:
     is_as_given = (current.learning_rate, current.passes) == (given.learning_rate, given.passes)
     if not (applies and is_as_given and current.passes):
         return None
-    wanted = sized(current, rules, records)
+    wanted = sized(current, rules, records, _lowest_rank(state))
     sentence = sizing_sentence(current, wanted, sum(records))
     return planned_change(state, sentence, wanted, rounds_for(state, wanted.passes or 0.0))
 
@@ -78,6 +79,10 @@ def _end(state: State, current: Training, given_rate: float) -> TrainingChanged:
     training = current.continued(number, like=number, num_rounds=num_rounds)
     sentence = "the rule for few records no longer applies, so training goes on with the usual settings"
     return planned_change(state, sentence, replace(training, learning_rate=rate, has_few_records=False), num_rounds)
+
+
+def _lowest_rank(state: State) -> int:
+    return min((client.rank for client in state.enrolled_to_train), default=state.known_rules.global_rank)
 
 
 def _are_few(planning: Planning | None, records: Sequence[int]) -> bool:
