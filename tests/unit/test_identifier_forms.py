@@ -300,8 +300,10 @@ def test_a_name_is_found_whole_and_ends_where_it_ends(text, marked, names):
 @pytest.mark.parametrize(
     ("text", "names"),
     [
-        ("customer: will hope\nHello Will, hold Reset.", ["will hope", "Will"]),
-        ("its will brask here\nThanks Will.", ["will brask", "Will"]),
+        ("Hello Will, hold Reset. Thank you Hope", ["Will", "Hope"]),
+        ("Hi Will,\ncustomer: will reboot and try\nagent: A reboot helps.", ["Will"]),
+        ("Dear Staff,\nWe hope to open on 24 December 2027. Thanks, will do.", []),
+        ("Patient: Maria denies fever, chills.\nFever is gone.", ["Maria"]),
         ("customer: will this work?\nHi Will! Yes, it will.", ["Will"]),
         ("customer: will hope help?\nDear Guest, it will.", []),
     ],

@@ -14,7 +14,6 @@ from raflora.worker.deidentification.labels import Prediction
 from raflora.worker.deidentification.lexicon import DEFAULT_LOCALE, Lexicon, lexicon_of
 from raflora.worker.deidentification.mentions import is_used_as_name, mentions_of
 from raflora.worker.deidentification.names import (
-    greeted_names,
     labeled_names,
     name_parts,
     names_after_first_names,
@@ -77,8 +76,7 @@ def find_identifiers(
     for each in names_after_first_names(words, lexicon):
         if " " in text[each.start : each.end] or is_used_as_name(text, each.start, each.end, lexicon, is_own=True):
             guessed.append(each)
-    guessed += [*labeled_names(text, lexicon), *greeted_names(text)]
-    guessed += [*table_findings(text, lexicon), *codes_without_digits(text)]
+    guessed += [*labeled_names(text, lexicon), *table_findings(text, lexicon), *codes_without_digits(text)]
     guessed += predicted_findings(words, predictions, search.threshold, lexicon)
     guessed = [each for each in guessed if _is_sure(text, each)]
     found = unkept([*fields, *mentions_of(words, search.listed, lexicon, Detector.SITE), *guessed])
@@ -135,10 +133,9 @@ def _separate_numbers(text: str, finding: Finding, lone: Collection[str]) -> lis
 
 
 def _first_names(text: str, found: Sequence[Finding], lexicon: Lexicon) -> Iterator[Finding]:
-    """Yield the lone words that are a first name: a usual one, or a marked or greeted one that ends no other name."""
+    """Yield the lone words that are a first name: a usual one, or a marked one that ends no name of the record."""
     names = [(each, folded(text[each.start : each.end])) for each in found if each.kind is Kind.NAME]
     marked = {key for each, key in names if each.detector is Detector.CLASSIFIER and not key.endswith("s")}
-    marked |= {folded(text[each.start : each.end]) for each in greeted_names(text)}
     marked -= {key.rpartition(" ")[2] for _, key in names if " " in key}
     for each in united(each for each, _ in names):
         key = folded(text[each.start : each.end])

@@ -9,7 +9,7 @@ from raflora.worker.deidentification.findings import UNSPACED, WORD, Finding, Ki
 from raflora.worker.deidentification.lexicon import Lexicon
 from raflora.worker.deidentification.patterns import CAPITALIZED, NAME_PART, PARTICLES
 from raflora.worker.deidentification.phrases import Words
-from raflora.worker.deidentification.word_lists import ALSO_NAMES, FUNCTION_WORDS, ORGANIZATIONS, word_set
+from raflora.worker.deidentification.word_lists import ALSO_NAMES, FUNCTION_WORDS, GREETED_NAMES, ORGANIZATIONS
 
 _TITLE_WORDS = """
     mr mrs ms miss mx dr prof doctor sir madam jr sr md phd rn herr herrn hr frau fr med dent univ dipl mme mlle
@@ -42,15 +42,13 @@ _QUESTION = r"\b(?:your|full|last) name\b[^\n]{0,60}\n ?"
 _LABELED = re.compile(rf"(?:{_LABEL}|{_QUESTION})(?P<name>{CAPITALIZED},?(?:{NAME_PART.pattern}){{1,3}})(?! ?\w)")
 _NEAR_LABELED = re.compile(rf'(?:[:|] "?|\n ?){CAPITALIZED},? \w')  # a part of every match, and much faster to find
 _INTRODUCTION = re.compile(
-    rf"(?:\b(?:name is|name's|(?:name|{ROLES}):|this is|it'?s|i'?m|i am|mrs?\.?|ms\.?|dr\.?) |(?P<line>^|\n))$", re.I
+    r"(?:\b(?:name is|name's|name:|this is|it'?s|i'?m|i am|mrs?\.?|ms\.?|dr\.?) |(?P<line>^|\n))$", re.I
 )
 _LOWER_PARTS = re.compile(
     r"(?: [^\W\d_]{2,30}(?:[-'][^\W\d_]{2,30})?){1,3}?(?= ?(?:[-,.;!(\n\d]|$)| (?:here|and|from|my)\b)"
 )
 _SAINT = re.compile(r"\b(?:St\.?|Saint|San|Santa|Sankt) $")
 _GREETING = re.compile(r"\b(?:dear|hi|hello|thanks|thank you|sorry|sure|welcome|regards),? $", re.IGNORECASE)
-_SALUTATION = re.compile(rf"(?:Dear|Hello|Hi|Thanks),? (?P<name>{CAPITALIZED})[,.!\n]")
-_GREETED = ALSO_NAMES - word_set("child darling dear driver friend guest love nurse rider")  # and no forms of address
 _LOOK_BACK = 12  # characters
 _MOST_WORDS = 6  # of a name with its titles
 _MOST_PARTS = 2  # after the first name
@@ -120,17 +118,12 @@ def labeled_names(text: str, lexicon: Lexicon) -> Iterator[Finding]:
             yield Finding(*found.span("name"), Kind.NAME)
 
 
-def greeted_names(text: str) -> Iterator[Finding]:
-    """Yield the ordinary words by which somebody is greeted, as in "Hello Will,"."""
-    for found in _SALUTATION.finditer(text):
-        if folded(found["name"]) in _GREETED:
-            yield Finding(*found.span("name"), Kind.NAME)
-
-
 def names_after_first_names(words: Words, lexicon: Lexicon) -> Iterator[Finding]:
     """Yield each known first name with what follows of the name. A rare or ambiguous one needs such a part."""
     text = words.text
     for word, key in zip(words.found, words.keys, strict=True):
+        if key in GREETED_NAMES and word[0].istitle() and is_greeted(text, *word.span()):
+            yield Finding(*word.span(), Kind.NAME)
         if len(key) < 3 or not lexicon.is_given_name(key) or text.startswith("'t", word.end()):
             continue
         if not word[0][0].isupper():

@@ -22,6 +22,11 @@ ORGANIZATIONS = word_set("""
     ltd limited inc llc plc gmbh corp corporation company group energy electric gas water telecom broadband mobile
     insurance bank airlines airways motors logistics services solutions systems support team hotel store
 """)
+# First names that Faker lacks, and that are ordinary words unless somebody is greeted by them.
+GREETED_NAMES = word_set("""
+    ash basil brook candy carter charity cherry clay cliff cooper drake eve fern ginger heath hope kit may miles olive
+    pat pearl piper poppy reed rich rob rod ruby rusty sage sawyer scarlet sky violet wade will willow wren
+""")
 # Ordinary words that are also somebody's first or last name.
 ALSO_NAMES = word_set("""
     abbey abbot acre alder amber angel apple april arch archer arrow ash aspen august autumn bacon badger bail bailey
