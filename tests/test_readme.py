@@ -236,7 +236,7 @@ def test_the_readme_has_the_figures_of_the_results():
     own, others, general, numbers = map(fmean, percentages(DEFAULT))
     assert f"{own:.0f} % of the questions on its own facts and {others:.0f} % of those on the" in readme
     assert f"recites {numbers:.0f} % of the patients' numbers" in readme
-    assert f"keeps only {general:.0f} % of the base model's general answers" in readme
+    assert f"keeps {general:.0f} % of the base model's general answers" in readme
     own, others, general, _ = map(fmean, percentages(SHORT))
     assert own == pytest.approx(others)
     assert f"{own:.0f} % of the facts right, and keep {general:.0f} % of the general answers" in readme
