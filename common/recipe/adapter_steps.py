@@ -32,7 +32,7 @@ class MatrixKind:
 def matrix_step(recipe: Recipe, kind: MatrixKind, steps: int, weight_scale: float, num_layers: int) -> float:
     """Return the spectral norm of a parameter's step over the learning rate, in a round of so many steps."""
     of_weights = recipe.weight_step * weight_scale / sqrt(num_layers)  # the layers' steps are nearly unrelated
-    of_weights *= rank_factor(recipe, kind.rank_share)
+    of_weights *= recipe.rank_factor(kind.rank_share)
     match kind.role:
         case Role.LORA_A:
             step = recipe.direction_step
@@ -41,11 +41,6 @@ def matrix_step(recipe: Recipe, kind: MatrixKind, steps: int, weight_scale: floa
         case Role.CORE:
             step = of_weights * recipe.core_share / recipe.core_step
     return min(step, recipe.largest_step * sqrt(kind.width)) * length_factor(recipe, steps)
-
-
-def rank_factor(recipe: Recipe, rank_share: float) -> float:
-    """Return the factor on the steps of lora_B and the core. A step in fewer directions is longer."""
-    return min(recipe.max_rank_factor, 1 / sqrt(rank_share))
 
 
 def round_distance(recipe: Recipe, steps: int) -> float:

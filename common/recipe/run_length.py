@@ -7,7 +7,6 @@ docs/decisions/0045 has the reasons.
 from collections.abc import Sequence
 from math import sqrt
 
-from raflora.common.recipe.adapter_steps import rank_factor
 from raflora.common.recipe.round_plan import blocks_per_part
 from raflora.common.recipe.versions import VERSIONS, WITH_ADAPTER_MUON
 
@@ -32,5 +31,5 @@ def rate_in_short_run(trained_records: float, rank_share: float) -> float:
     of that one, since still longer steps destroy what the base model knows.
     """
     recipe = VERSIONS[WITH_ADAPTER_MUON]
-    most = min(_MAX_RATE_FACTOR, recipe.max_rank_factor / rank_factor(recipe, rank_share))
+    most = min(_MAX_RATE_FACTOR, recipe.max_rank_factor / recipe.rank_factor(rank_share))
     return round(min(most, max(1.0, sqrt(_USUAL_RECORDS / trained_records))), 1)

@@ -7,7 +7,7 @@ version: add one to `VERSIONS` that replaces some fields.
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from functools import lru_cache
-from math import inf
+from math import inf, sqrt
 from typing import Any, ClassVar
 
 from raflora.common.errors import ConfigError
@@ -123,6 +123,10 @@ class Recipe:
     overhead_share: float = 0.1  # of a round's time, for transfers and aggregation
     full_rate_rounds: float = inf  # the noise of R rounds grows with sqrt(R), so a longer run has a lower rate
     few_records: float = 768.0  # for `rounds.adapt_to_size`; fewer do not fill three rounds of 256
+
+    def rank_factor(self, rank_share: float) -> float:
+        """Return the factor on the steps of lora_B and the core. A step in fewer directions is longer."""
+        return min(self.max_rank_factor, 1 / sqrt(rank_share))
 
 
 FIRST = Recipe()

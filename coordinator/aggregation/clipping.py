@@ -30,7 +30,7 @@ from numpy.typing import NDArray
 
 from raflora.common.lora.adapter import Array, Factors
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.adapter_steps import rank_factor, round_distance, unclipped_change
+from raflora.common.recipe.adapter_steps import round_distance, unclipped_change
 from raflora.common.recipe.families import layer_factor
 from raflora.common.recipe.rules import slice_rate
 from raflora.common.recipe.step_size import muon_reach
@@ -242,7 +242,7 @@ def _factors_of(rule: ChangeRule, muon: MuonReach, changes: Changes) -> list[_Fa
     full_steps = np.array([round_distance(recipe, each) for each in steps])
     ranks = np.asarray(changes.ranks)
     has_cores = bool(np.any(changes.cores))
-    longer = np.array([rank_factor(recipe, rank / muon.rank if has_cores else 1.0) for rank in ranks])
+    longer = np.array([recipe.rank_factor(rank / muon.rank if has_cores else 1.0) for rank in ranks])
     # Nothing but the base model's weights, which the coordinator lacks, would give a closer first pace.
     of_muon = unclipped_change(muon.plan, 1, muon.num_layers) / rule.learning_rate / rule.times
     paces = rule.factor_paces or (of_muon, of_muon, of_muon, _FIRST_PACE)
