@@ -79,11 +79,19 @@ async def test_the_consent_mentions_a_sketch_only_if_the_site_sends_one(tmp_path
 
 
 @pytest.mark.parametrize(
-    ("flags", "records", "is_sized"),
-    [((), 40, True), ((), 400, False), (("--passes=3",), 40, True), (("--recipe=4",), 40, False)],
+    ("flags", "rank", "records", "change"),
+    [
+        ((), 32, 40, "has chosen a learning rate of 0.0011 "),
+        (("--passes=3",), 32, 40, "has chosen a learning rate of 0.0013 "),
+        ((), 8, 40, "has adapted how it combines their updates"),
+        (("--passes=3",), 8, 40, "has adapted how it combines their updates"),
+        ((), 8, 400, ""),
+        (("--recipe=4",), 8, 40, ""),
+    ],
 )
-def test_plan_states_the_rate_and_counts_the_drift_files_of_few_records(tmp_path, capsys, flags, records, is_sized):
+def test_plan_states_the_rate_and_counts_the_drift_files_of_few_records(tmp_path, capsys, flags, rank, records, change):
     file = init(tmp_path, *flags)
-    assert main(["plan", str(file), "--model", str(tmp_path), "--sites", "8x9", f"--examples={records}"]) == 0
+    assert main(["plan", str(file), "--model", str(tmp_path), "--sites", f"{rank}x9", f"--examples={records}"]) == 0
     said = " ".join(capsys.readouterr().out.split())
-    assert [words in said for words in ("learning rate of 0.001", "drift files")] == [is_sized] * 2, said
+    sizing = f"{9 * records} records, so the coordinator {change}"
+    assert [words in said for words in (sizing, "drift files")] == [bool(change)] * 2, said
