@@ -89,7 +89,9 @@ async def test_the_consent_mentions_a_sketch_only_if_the_site_sends_one(tmp_path
         (("--recipe=4",), 8, 40, ""),
     ],
 )
-def test_plan_states_the_rate_and_counts_the_drift_files_of_few_records(tmp_path, capsys, flags, rank, records, change):
+def test_plan_states_the_rate_and_counts_the_drift_files_of_few_records(
+    tmp_path, capsys, *, flags, rank, records, change
+):
     file = init(tmp_path, *flags)
     assert main(["plan", str(file), "--model", str(tmp_path), "--sites", f"{rank}x9", f"--examples={records}"]) == 0
     said = " ".join(capsys.readouterr().out.split())
