@@ -27,8 +27,8 @@ def repeats_per_pass(records: Sequence[int], epoch_parts: int, batch_size: int) 
 def rate_in_short_run(trained_records: float, rank_share: float) -> float:
     """Return the factor on the learning rate. A run's noise grows with the root of its length.
 
-    A site with a small share of the global rank takes longer steps already. Both factors together stay within the limit
-    of that one, since still longer steps destroy what the base model knows.
+    A site with a small share of the global rank takes longer steps already. The product of both factors is at most
+    `max_rank_factor`, since longer steps make the model forget.
     """
     recipe = VERSIONS[WITH_ADAPTER_MUON]
     most = min(_MAX_RATE_FACTOR, recipe.max_rank_factor / recipe.rank_factor(rank_share))

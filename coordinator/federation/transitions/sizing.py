@@ -15,7 +15,7 @@ from raflora.coordinator.federation.workload import records_in, rounds_for
 
 
 def sized(training: Training, rules: Rules, records: Sequence[int], lowest_rank: int) -> Training:
-    """Return the settings for sites with these numbers of records, of which one trains only this rank."""
+    """Return the settings for sites with these numbers of records and this lowest rank."""
     planning = rules.planning
     if not (planning and training.passes and _are_few(planning, records)):
         return training
