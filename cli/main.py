@@ -68,6 +68,7 @@ app.command("raflora.cli.run.personalize:personalize", alias="home", group=_MONI
 app.command("raflora.cli.results.evaluate:evaluate", group=_MONITOR)
 app.command("raflora.cli.admin.operate:pause", group=_OPERATE)
 app.command("raflora.cli.admin.operate:resume", group=_OPERATE)
+app.command("raflora.cli.admin.operate:stop", group=_OPERATE)
 app.command("raflora.cli.admin.operate:set_", name="set", group=_OPERATE)
 app.command("raflora.cli.admin.operate:rollback", group=_OPERATE)
 app.command("raflora.cli.admin.operate:close_round", group=_OPERATE)

@@ -37,7 +37,8 @@ class BestModel:
                 self._note_rollback(state, event)
             case FederationStopped(reason):
                 is_enough = state.round >= state.known_rules.num_rounds
-                assert is_enough if not reason else self._is_patience_over(state) and not is_enough
+                has_cause = state.is_stopped or self._is_patience_over(state)
+                assert is_enough if not reason else has_cause and not is_enough
             case FederationReopened():
                 assert state.phase is Phase.FINISHED
                 assert state.round < state.known_rules.num_rounds

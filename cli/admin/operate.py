@@ -1,4 +1,4 @@
-"""Operator commands: pause, resume, close-round, abort-round, evict, set-rank, set and rollback.
+"""Operator commands: pause, resume, stop, close-round, abort-round, evict, set-rank, set and rollback.
 
 Each command makes one AdminService call and prints the resulting state of the federation.
 """
@@ -23,9 +23,25 @@ async def pause(*, connection: Connection = Connection()) -> None:
 
 
 async def resume(*, connection: Connection = Connection()) -> None:
-    """Resume a paused federation, or start round 1 without waiting for invited sites."""
+    """Resume a paused or stopped federation, or start round 1 without waiting for invited sites."""
     async with admin_stub(connection) as stub:
         _print(await stub.Resume(admin_pb2.ResumeRequest(), timeout=connection.timeout_seconds))
+
+
+async def stop(*, format: Format = "table", connection: Connection = Connection()) -> None:
+    """End the run after its current round.
+
+    That round is evaluated, the answers are scored and each site makes its own model, as at any other end. Keep the
+    coordinator and the workers running until then. `raflora resume` takes the stop back.
+    """
+    async with admin_stub(connection) as stub:
+        answer = await stub.Stop(admin_pb2.StopRequest(), timeout=connection.timeout_seconds)
+    if format == "json":
+        print_json(answer)
+        return
+    if not answer.has_finished:
+        print(f"the run ends after round {answer.last_round}; keep the coordinator and the workers running until then")
+    _print(answer)
 
 
 async def close_round(round: UInt32, /, *, connection: Connection = Connection()) -> None:

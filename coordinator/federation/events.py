@@ -209,7 +209,7 @@ class ExchangeFailed:
 
 @dataclass(frozen=True)
 class FederationStopped:
-    """The federation stopped, by early stopping or because the operator lowered num_rounds to the rounds done."""
+    """The federation stopped, by early stopping, by `StopSet`, or because num_rounds was lowered to the rounds done."""
 
     reason: str  # empty: num_rounds was reached
 
@@ -224,6 +224,13 @@ class PauseSet:
     """An operator paused or resumed the federation."""
 
     is_paused: bool
+
+
+@dataclass(frozen=True)
+class StopSet:
+    """An operator ordered the federation to end after its open round, or took that back."""
+
+    is_stopped: bool
 
 
 @dataclass(frozen=True)
@@ -297,6 +304,7 @@ Event = (
     | FederationStopped
     | FederationReopened
     | PauseSet
+    | StopSet
     | LeasesSkipped
     | MembersAwaited
     | HeadComputed

@@ -91,6 +91,7 @@ type _CourseEvent = (
     | events.MembersAwaited
     | events.InvitedAwaited
     | events.PauseSet
+    | events.StopSet
     | events.TrainingChanged
     | events.RolledBack
     | events.AuditRequested
@@ -113,6 +114,8 @@ def _evolve_course(state: State, event: _CourseEvent) -> State:  # noqa: C901 - 
             return replace(state, rejoin_until=until)
         case events.PauseSet(is_paused):
             return replace(state, is_paused=is_paused, pause_reason="")
+        case events.StopSet(is_stopped):
+            return replace(state, is_stopped=is_stopped)
         case events.InvitedAwaited(invited):
             return replace(state, invited=invited)
         case events.TrainingChanged(change):
@@ -181,7 +184,7 @@ def _opened(state: State, event: events.RoundOpened) -> State:
         opened_at=event.opened_at,
         deadline_at=event.deadline_at,
         assignments=tuple(Assignment(client_id, rank) for client_id, rank in event.cohort),
-        num_rounds=state.known_rules.num_rounds,
+        num_rounds=state.round if state.trains_no_more else state.known_rules.num_rounds,
         training=state.training,
         quantity=event.quantity,
         change_bounds=state.change_bounds,

@@ -31,7 +31,8 @@ def explain(state: State, now: float) -> str:
         return f"evaluating round {state.open.number}: summing the results securely{_waiting_for(state, state.open)}"
     if state.phase is Phase.AGGREGATING:
         return f"round {state.open.number} is closed with {len(state.open.contributions)} updates; aggregating"
-    return _in_round(state, state.open, now) + ("; paused after this round" if state.is_paused else "")
+    then = "; this is the last round" if state.is_stopped else "; paused after this round" * state.is_paused
+    return _in_round(state, state.open, now) + then
 
 
 def explain_no_best(state: State) -> str:

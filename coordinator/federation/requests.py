@@ -151,7 +151,12 @@ class Pause:
 
 @dataclass(frozen=True)
 class Resume:
-    """A request to resume a paused federation."""
+    """A request to resume a paused or stopped federation."""
+
+
+@dataclass(frozen=True)
+class Stop:
+    """A request to end the federation after the open round, as if that were the last one."""
 
 
 @dataclass(frozen=True)
@@ -324,6 +329,7 @@ type Request = (
     | ReportRetention
     | Pause
     | Resume
+    | Stop
     | CloseRound
     | AbortRound
     | Evict

@@ -186,6 +186,7 @@ class State:
     scorings: tuple[Scoring, ...] = ()
     replica: ReplicaRecord | None = None  # of the global adapter, unless that is the initial one or a rollback's
     retention: RetentionReported | None = None
+    is_stopped: bool = False  # by an operator; an open round and what follows the last one may still be under way
 
     @property
     def known_rules(self) -> Rules:
@@ -223,6 +224,16 @@ class State:
     def has_trained_all(self) -> bool:
         """Whether the last round is published, and evaluated if it must be."""
         return self.round >= self.known_rules.num_rounds and not self.is_evaluation_due
+
+    @property
+    def trains_no_more(self) -> bool:
+        """Whether a stop keeps further rounds from opening. Round 1 is retried, so that there is a result."""
+        return self.is_stopped and self.round > 0
+
+    @property
+    def last_round(self) -> int:
+        """The last round that will be trained, unless the plan changes."""
+        return max(1, self.round + bool(self.open_training)) if self.is_stopped else self.known_rules.num_rounds
 
     @property
     def has_finished(self) -> bool:
@@ -470,7 +481,7 @@ class State:
             return False
         if self.history[-1].is_discarded:
             return False
-        return self.round % every == 0 or self.round >= self.known_rules.num_rounds
+        return self.round % every == 0 or self.round >= self.known_rules.num_rounds or self.is_stopped
 
 
 def check_lease_was_issued(assignment: Assignment | None, lease_token: int, whose: str, *, newest: int = 0) -> None:

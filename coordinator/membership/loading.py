@@ -6,6 +6,7 @@ coordinator's rejection or the worker's own reason is recorded.
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from math import inf
 
 import structlog
 
@@ -31,11 +32,17 @@ class PendingJoins:
 
     def __init__(self) -> None:
         self._since: dict[str, float] = {}
+        self._asked: dict[str, float] = {}  # site -> when it first showed its join token
         self._failed: dict[str, tuple[float, str]] = {}  # client ID -> (time, reason) of its failed join
 
     def begins(self, client_id: str, now: float) -> None:
         """Record that a client was sent the description of the model to load."""
         _remember(self._since, plain(client_id, _MAX_NAME_CHARS), now)
+
+    def asks(self, site: str, now: float) -> None:
+        """Record that a site has read the federation's terms with its token. Its worker has no name yet."""
+        if now - self._asked.get(site, -inf) >= _LOADING_SECONDS:
+            _remember(self._asked, site, now)
 
     @contextmanager
     def noting(self, client_id: str, now: float) -> Iterator[None]:
@@ -68,6 +75,7 @@ class PendingJoins:
         """Forget a client that has joined or left."""
         name = plain(client_id, _MAX_NAME_CHARS)
         self._since.pop(name, None)
+        self._asked.pop(_site_of(name), None)
         for known in (name, ""):  # an earlier anonymous failure may have come from this client
             self._failed.pop(known, None)
 
@@ -87,6 +95,18 @@ class PendingJoins:
             "not taking part", [] if to_sites else [name for name in failed if not self._is_loading(name)]
         )
 
+    def preparing(self, state: State, now: float) -> dict[str, float]:
+        """Return the sites and workers that have begun to join, each with the seconds since then, oldest first."""
+        here = {client.client_id for client in state.active_clients}
+        workers = {name: at for name, at in self._since.items() if name not in here and self._is_loading(name)}
+        named = {*map(_site_of, self._since)}
+        found = {site: at for site, at in self._asked.items() if site not in named}
+        found |= {
+            name: self._asked.get(_site_of(name), at) for name, at in workers.items() if now - at < _LOADING_SECONDS
+        }
+        recent = (name for name in found if name in workers or now - found[name] < _LOADING_SECONDS)
+        return {} if state.has_finished else {name: now - found[name] for name in sorted(recent, key=found.__getitem__)}
+
     def names(self) -> list[str]:
         """Return the workers that are loading."""
         return [name for name in self._since if self._is_loading(name)]
@@ -105,6 +125,10 @@ class PendingJoins:
         name = plain(client_id, _MAX_NAME_CHARS)
         whose = "" if f"'{name}'" in why or not name else f"client {name!r}: "
         _remember(self._failed, name, (now, plain(f"{whose}{why}", _MAX_REASON_CHARS)))
+
+
+def _site_of(client_id: str) -> str:
+    return client_id.partition(".")[0]
 
 
 def _remember[T](known: dict[str, T], name: str, what: T) -> None:

@@ -24,6 +24,7 @@ from raflora.coordinator.federation.requests import (
     RequestAudit,
     Resume,
     SetRank,
+    Stop,
 )
 from raflora.coordinator.federation.step import Transition
 from raflora.coordinator.federation.transitions.changes import retrain
@@ -75,6 +76,17 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
     async def Resume(self, request: pb.ResumeRequest, context: Context) -> pb.ResumeResponse:
         """Resume opening rounds."""
         return pb.ResumeResponse(explanation=await self._execute(Resume()))
+
+    @_recorded
+    async def Stop(self, request: pb.StopRequest, context: Context) -> pb.StopResponse:
+        """End the federation after the open round."""
+        explanation = await self._execute(Stop())
+        state = self._service.engine.state
+        return pb.StopResponse(
+            explanation=explanation,
+            last_round=state.round if state.has_finished else state.last_round,
+            has_finished=state.has_finished and not state.is_scoring,
+        )
 
     @_recorded
     async def CloseRound(self, request: pb.CloseRoundRequest, context: Context) -> pb.CloseRoundResponse:

@@ -12,6 +12,7 @@ from dataclasses import asdict, fields
 from functools import partial
 from typing import Any
 
+from raflora.common.auth.identity import Role
 from raflora.common.errors import InvalidRequest
 from raflora.common.reports.counts import class_names
 from raflora.common.reports.data_summary import DataSummary, check_summary, summary_from
@@ -74,6 +75,8 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         now = self._service.engine.now
         if request.client_id:
             loading.begins(request.client_id, now)
+        elif (caller := current_caller()) and caller.certificate.subject.role is Role.JOIN:
+            loading.asks(caller.certificate.subject.organisation, now)
         with loading.noting(request.client_id, now):
             protocol = check_handshake(request, self._service.config)
         config = self._service.config

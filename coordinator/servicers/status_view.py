@@ -28,8 +28,8 @@ from raflora.coordinator.servicers.handshake import sent_by_sites
 from raflora.coordinator.servicers.reports_view import metrics_reports
 from raflora.coordinator.servicers.training_view import summary_message, training_status
 from raflora.coordinator.watching.held_rank import held_rank, held_rank_sentence, lowered_rank
-from raflora.coordinator.watching.participation import pace_of
 from raflora.coordinator.watching.private_quality import size_warning
+from raflora.coordinator.watching.time_left import time_left
 from raflora.coordinator.watching.warnings import (
     ignored_settings,
     initialization_warnings,
@@ -58,7 +58,8 @@ class SharedStatus:
         engine = self._service.engine
         state = engine.state
         now = engine.now
-        key = (state.phase, state.round, state.attempt, state.is_paused, state.exchange is None, len(state.changes))
+        orders = (state.is_paused, state.is_stopped, len(state.changes))
+        key = (state.phase, state.round, state.attempt, state.exchange is None, *orders)
         shared_seconds = SHARED_SECONDS_A_CLIENT * max(0, len(state.clients) - FRESH_CLIENTS)
         if key != self._made_in or now - self._made_at >= shared_seconds:
             self._status = status_of(self._service)
@@ -75,11 +76,14 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
     opened = state.open
     here = [c for c in state.active_clients if not engine.is_unheard(c.client_id)]
     warnings = _warnings(service)
+    preparing = list(service.counters.loading.preparing(state, engine.now).items())
     status = pb.FederationStatus(
         federation=config.name,
         software_version=software_version(),
         phase=f"PHASE_{state.phase.name}",
         paused=state.is_paused,
+        stopped=state.is_stopped,
+        preparing=[pb.PreparingSite(name=name, seconds=seconds) for name, seconds in preparing[:_MAX_LISTED]],
         has_finished=state.has_finished and not state.is_scoring,
         round=opened.number if opened and not state.exchange else state.round + (state.phase is not Phase.FINISHED),
         num_rounds=state.rules.num_rounds if state.rules else num_rounds_of(config),
@@ -141,7 +145,7 @@ def _site_gains(state: State) -> list[pb.SiteGain]:
 def _add_rounds(status: pb.FederationStatus, service: CoordinatorService, manifest: Manifest) -> None:
     state = service.engine.state
     status.MergeFrom(training_status(state, manifest, service.config.store.keep_rounds))
-    if (pace := pace_of(state, service.engine.now)) is not None:
+    if (pace := time_left(state, service.config, manifest, service.engine.now)) is not None:
         status.pace.CopyFrom(pb.Pace(**asdict(pace)))
     if (held := held_rank(state)) is not None:
         names = sorted(name for name in held.holders if not state.clients[name].is_shut_out)[:_MAX_LISTED]

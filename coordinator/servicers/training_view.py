@@ -49,7 +49,7 @@ def summary_message(
     sent = status.verdict  # empty before the federation is initialized
     verdict = Verdict(Trend(sent.trend or Trend.UNKNOWN), sent.sentence, sent.next_step, sent.never_evaluated)
     limit = status.pace.limit_seconds_left if status.pace.HasField("limit_seconds_left") else None
-    pace = Pace(status.pace.seconds_left, status.pace.slowest, limit) if status.HasField("pace") else None
+    pace = Pace(status.pace.seconds_left, status.pace.slowest, limit, status.pace.after_rounds_seconds)
     is_insecure = status.security.startswith("INSECURE")
     summary = summary_of(
         state,
@@ -57,8 +57,9 @@ def summary_message(
         verdict,
         is_insecure=is_insecure,
         manifest=manifest,
-        pace=pace,
+        pace=pace if status.HasField("pace") else None,
         deadline_seconds=status.deadline_seconds,
+        preparing={site.name: site.seconds for site in status.preparing},
     )
     by_site = site_scores(state, summary.score)[:MAX_SITE_SCORES] if summary.score else []
     return pb.Summary(

@@ -43,6 +43,7 @@ class Pace:
     seconds_left: float
     slowest: str  # the client that needs longest for a whole round; empty: none reported its time
     limit_seconds_left: float | None = None  # until the end that `rounds.finish_in` sets
+    after_rounds_seconds: float = 0.0  # the part of `seconds_left` that follows the last round; see time_left.py
 
 
 @dataclass(frozen=True)
@@ -60,7 +61,7 @@ def participation_in(state: State, manifest: Manifest, number: int) -> list[Part
     last_updates = id(state.history[number - 1].contributions) if number else 0
     passes, latest, updates, partial = _totals(_Rounds(state, manifest, number, last_updates))
     rules = state.known_rules
-    remaining = 0 if state.has_finished else max(0, rules.num_rounds - state.round)
+    remaining = 0 if state.has_finished else max(0, state.last_round - state.round)
     if rules.fraction < 1 and number:  # the latest round is one of many samples
         num_rounds = len(state.lineage_of(number))
         latest = {name: total / num_rounds for name, total in passes.items()}
@@ -85,12 +86,12 @@ def record_with_passes(state: State, manifest: Manifest, number: int) -> Privacy
 
 
 def pace_of(state: State, now: float) -> Pace | None:
-    """Return the pace, or None before the first round has ended and while no round is open."""
+    """Return the pace of the rounds, or None before the first round has ended and while no round is open."""
     timed = state.history[:-1] if state.phase is Phase.EVALUATING else state.history
     if not timed or state.open is None or state.open.quantity:
         return None
     limit = max(0.0, state.finish_at - now) if state.finish_at else None
-    if load := workload_of(state, _began_at(state)):
+    if not state.is_stopped and (load := workload_of(state, _began_at(state))):
         plan = rounds_left(state)
         seconds = duration_of(load, plan)
         seconds += evaluation_seconds_left(state) - min(seconds / plan.rounds, now - _began_at(state))
@@ -100,7 +101,7 @@ def pace_of(state: State, now: float) -> Pace | None:
     if state.open.kind is Kind.TRAIN:
         began_at = state.open.opened_at
     elapsed = min(record.seconds, now - began_at)
-    seconds_left = max(0, state.known_rules.num_rounds - len(timed)) * record.seconds - elapsed
+    seconds_left = max(0, state.last_round - len(timed)) * record.seconds - elapsed
     slowest = max(record.contributions, key=_seconds_for_all_steps, default=None)
     name = slowest.client_id if slowest and slowest.update.training_seconds else ""
     return Pace(max(0.0, seconds_left), name, limit)
@@ -153,7 +154,7 @@ def _totals(rounds: _Rounds) -> tuple[Mapping[str, float], Mapping[str, float], 
     updates = Counter[str]()
     partial = Counter[str]()
     for record in (state.history[each - 1] for each in sorted(state.lineage_of(rounds.number))):
-        latest = _passes_in(record, state, rounds.manifest)
+        latest = passes_in(record, state, rounds.manifest)
         for name, value in latest.items():
             passes[name] += value
         updates.update(latest.keys())
@@ -189,7 +190,8 @@ def _expected_sites(state: State) -> Iterator[str]:
             yield name
 
 
-def _passes_in(record: RoundRecord, state: State, manifest: Manifest) -> dict[str, float]:
+def passes_in(record: RoundRecord, state: State, manifest: Manifest) -> dict[str, float]:
+    """Return the passes over its records that each site has made in a round."""
     if manifest.protection is Protection.PRIVATE:
         return {each.client_id: 1.0 for each in record.contributions}
     training = record.training or training_of(manifest.training)

@@ -92,8 +92,10 @@ def pace_sentences(pace: Pace, sites: Sequence[Participation]) -> Iterator[str]:
     """Yield the time left, any time limit, and the passes that the sites will have completed by then."""
     slowest = f", and {pace.slowest} is the slowest site" if pace.slowest else ""
     yield f"About {approximate_duration(pace.seconds_left)} are left{slowest}."
+    if 0 < (after := pace.after_rounds_seconds) < pace.seconds_left:
+        yield f"Of that, the final scores and the sites' own models take roughly {approximate_duration(after)}."
     if (limit := pace.limit_seconds_left) is not None:
-        is_missed = pace.seconds_left > _TOLERATED_OVERRUN * limit
+        is_missed = pace.seconds_left - after > _TOLERATED_OVERRUN * limit
         ends = f"ends in {approximate_duration(limit)}" if limit else "has passed"
         yield f"The time limit {ends}." + " At this pace, the federation will miss it." * is_missed
     yield f"Passes at the end: {_passes({each.client_id: each.expected_passes for each in sites})}."

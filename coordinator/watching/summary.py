@@ -3,9 +3,10 @@
 They come from the journal, so they outlast the workers and a restart. A command never holds a site's text.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from types import MappingProxyType
 
 from raflora.common.modes import Protection
 from raflora.common.recipe.rules import has_local_pass
@@ -16,6 +17,8 @@ from raflora.common.reports.retention import GLOBAL_ADAPTER, Retention
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.tasks import task_spec
 from raflora.common.text.disclosure import ROUNDS_OF_TWO, SHARED_NOISE, warn_of_listed_words, warn_of_repeating
+from raflora.common.text.durations import approximate_duration
+from raflora.common.text.formatting import some_and_count
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.claims import weakest
 from raflora.coordinator.federation.explain import has_paused_for_divergence
@@ -42,7 +45,6 @@ from raflora.coordinator.watching.quality import (
     chance_title_of,
     knowledge_in,
     quality_of,
-    scoring_obstacle,
     shown_score,
     trivial_answers,
     with_knowledge,
@@ -51,6 +53,7 @@ from raflora.coordinator.watching.verdict import Trend, Verdict, ended_too_early
 
 _ALARMS = (leakage.Verdict.LEAKS, leakage.Verdict.REVIEW)
 _AUDIT_EXPORT = "`raflora audit STATE_DIR --adapter FOLDER`"
+_SEE_SITES = Answer("See which sites have joined", ("`raflora site add NAME` invites another.",), "raflora clients")
 _SITE_MODELS = (
     "These scores are the global adapter's, which can be worse for a site than training alone. "
     "`raflora personalize STATE_DIR` shows a site's own model, and trains it if needed."
@@ -78,10 +81,12 @@ def summary_of(
     manifest: Manifest | None = None,
     pace: Pace | None = None,
     deadline_seconds: float = 0.0,
+    preparing: Mapping[str, float] = MappingProxyType({}),
 ) -> Summary:
     """Summarize a federation in any phase.
 
     `is_insecure`: the coordinator warns about its connections. `deadline_seconds` are left of the open round.
+    `preparing` has the seconds since each site that has not joined yet began to.
     """
     score = main_score(state, config.model.task) if state.rules else None
     number = score.round if score else state.adapter_round
@@ -98,6 +103,7 @@ def summary_of(
     waiting = lost_site_advice(state, deadline_seconds)
     next_step = _after_alarm(tests) or waiting or _before_end(state, score, verdict)
     next_step = next_step or _at_end(state, config, score, verdict)
+    next_step = _with_preparing(next_step, preparing)
     shown = score and shown_score(state, score)
     if manifest is not None and state.rules is not None:
         quality = _with_participation(quality, state, manifest, shown)
@@ -105,9 +111,7 @@ def summary_of(
         quality = replace(quality, details=(*quality.details, held_rank_sentence(state, held)))
     if manifest is not None and pace is not None and not state.is_paused and waiting is None:
         sentences = pace_sentences(pace, participation_in(state, manifest, state.adapter_round))
-        will_score = state.known_rules.scores_answers and not scoring_obstacle(state)
-        scoring = ["The final scoring of answers takes extra time."] * will_score
-        next_step = replace(next_step, details=(*next_step.details, *sentences, *repeat_sentences(state), *scoring))
+        next_step = replace(next_step, details=(*next_step.details, *sentences, *repeat_sentences(state)))
     return Summary(quality=quality, protection=protection, next_step=next_step, score=shown)
 
 
@@ -305,26 +309,39 @@ def _after_alarm(tests: dict[Audit, leakage.Verdict]) -> Answer | None:
     return Answer("Review the leakage test before sharing the adapter", (), "raflora audit --all-sites", True)
 
 
+def _with_preparing(next_step: Answer, preparing: Mapping[str, float]) -> Answer:
+    if not preparing:
+        return next_step
+    sites = some_and_count([f"{name} (for {approximate_duration(seconds)})" for name, seconds in preparing.items()])
+    if next_step != _SEE_SITES:
+        return replace(next_step, details=(*next_step.details, f"Still preparing to join: {sites}."))
+    why = "Before it joins, a site downloads the model, prepares its records, confirms and measures its device."
+    return Answer("Wait while sites prepare", (f"Preparing: {sites}.", why), "raflora status --watch")
+
+
 def _before_end(state: State, score: MainScore | None, verdict: Verdict) -> Answer | None:
     if state.is_scoring:
         return Answer("Wait while the sites score the answers", (), "raflora status --watch")
     if state.has_finished:
         return None
+    if state.is_stopped and state.open is not None:
+        details = ("Keep the coordinator and the workers running. `raflora resume` takes the stop back.",)
+        return Answer(f"Wait for the end of round {state.last_round}, the last one", details, "raflora status --watch")
     observed = f"{capitalized(verdict.sentence)}."
     if state.is_paused and has_paused_for_divergence(state):
         return Answer("Lower the learning rate", (observed, "Then run `raflora resume`."), verdict.command, True)
     if state.is_paused:
         return Answer("Resume once the reason for the pause is resolved", (), "raflora resume", True)
     if state.phase in (Phase.WAITING_FOR_SPEC, Phase.WAITING_FOR_CLIENTS):
-        return Answer("See which sites have joined", ("`raflora site add NAME` invites another.",), "raflora clients")
+        return _SEE_SITES
     if verdict.trend in (Trend.UNSTABLE, Trend.OVERFITTING) and verdict.command:
         headline = "Lower the learning rate" if verdict.trend is Trend.UNSTABLE else "Stop training"
         return Answer(headline, (observed,), verdict.command, True)
-    details = ("Round 0 is kept in case no later round is better.",) if score and score.has_not_improved else ()
+    kept = ("Round 0 is kept in case no later round is better.",) if score and score.has_not_improved else ()
     if lost := {name for name, client in state.clients.items() if client.membership is Membership.LOST}:
         details = ("Training goes on without a lost site until it returns.",)
         return Answer(f"Restart the worker of {named_sites(state, lost)}", details, "raflora clients", True)
-    return Answer("Let it train", details, "raflora status --watch")
+    return Answer("Let it train", kept, "raflora status --watch")
 
 
 def _at_end(state: State, config: CoordinatorConfig, score: MainScore | None, verdict: Verdict) -> Answer:
@@ -380,15 +397,17 @@ def _after_improvement(state: State, score: MainScore, verdict: Verdict, export:
         longer = (f"If the data is sound, train for longer: `{verdict.command}`.",) * may_improve
         checks = ("Each site can read the answers in its `comparison.html`. Do the questions lack needed facts?",)
         return Answer("Do not use this adapter yet", (*checks, *longer), "raflora data", True)
-    if ended_too_early(state):
+    if ended_too_early(state) and not state.is_stopped:
         return _train_longer(verdict, export)
     is_all_right = any(each.rules.metric == EXACT_MATCH and each.estimate.value >= 1 for each in answer_scores(state))
-    if may_improve and not is_all_right:
+    if may_improve and not is_all_right and not state.is_stopped:
         details = (
             "The score was still improving. The sites must start their workers again.",
             f"Or keep it: `{export}`.",
         )
         return Answer("Train for more rounds", details, verdict.command)
+    if may_improve and state.is_stopped:
+        rounds += (f"The score was still improving. To go on, run `{verdict.command}` and start the workers again.",)
     if shown_score(state, score).has_not_improved:
         return Answer("Read its answers before using the adapter", rounds, export, True)
     return Answer("Export the adapter", rounds, export)

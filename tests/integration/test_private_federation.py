@@ -96,6 +96,25 @@ async def test_one_flag_gives_a_private_model_with_a_score(task, tmp_path, monke
     assert settings_of(CoordinatorConfig, Path("next/federation.toml")).aggregation.epsilon == 8
 
 
+@pytest.mark.nightly
+async def test_a_stopped_run_is_evaluated_and_scored_within_its_budget(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    task = "causal-lm"
+    config = await founded(task, tmp_path, capsys, "rounds.num_rounds=1000", "rounds.evaluate_every=100")
+    published = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    async with serving(config, on_published=lambda _: loop.call_soon_threadsafe(published.set)):
+        sites = [(await joined(task, name, capsys))[0] for name in "abc"]
+        workers = asyncio.gather(*map(work, sites))
+        await published.wait()
+        await run(capsys, "stop", *OPERATOR)
+        await workers
+        await run(capsys, "export", "adapter", "--model", "model", *OPERATOR)
+    state = stored(config)
+    assert (state.best.round, state.scorings[-1].round) == (state.round, state.round)
+    assert [each.query for each in trainings_in(Path("a"))] == ["test", *["gradients"] * state.round, "test", "test"]
+
+
 async def test_a_worker_without_a_budget_stops_unless_it_has_declined_one(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     task = "sequence-classification"

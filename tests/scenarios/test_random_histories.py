@@ -59,6 +59,7 @@ from raflora.coordinator.federation.requests import (
     Revoke,
     RollBack,
     SetRank,
+    Stop,
     SubmitEvaluation,
     SubmitUpdate,
     Tick,
@@ -338,7 +339,7 @@ class Histories(RuleBasedStateMachine):
     def set_rank(self, client_id: str, rank: int) -> None:
         self.ask(SetRank(client_id, rank))
 
-    @rule(order=st.sampled_from([Pause(), Resume(), Resume()]))
+    @rule(order=st.sampled_from([Pause(), Stop(), Resume(), Resume()]))
     def pause_or_resume(self, order: Request) -> None:
         self.ask(order)
 

@@ -93,11 +93,6 @@ def test_after_one_round_the_status_has_the_time_left_and_the_passes_at_the_end(
     assert answers.quality.needs_attention
     limited = summary(state, pace=pace_of(replace(state, finish_at=180.0), now=120)).next_step.details
     assert "The time limit ends in 60 s. At this pace, the federation will miss it." in limited
-    scored = replace(state, rules=replace(state.rules, scores_answers=True))
-    assert "scoring" not in summary(scored, pace=pace_of(state, now=120)).next_step.details[-1]  # no site offers it
-    ada = scored.clients["ada"]
-    scored = scored.with_client(replace(ada, profile=replace(ada.profile, scores_answers=True)))
-    assert "scoring of answers takes extra time" in summary(scored, pace=pace_of(state, now=120)).next_step.details[-1]
     assert answers.next_step.details[-2:] == (
         "About 8 min are left, and cem is the slowest site.",
         "Passes at the end: 1.5 at cem, 6 at ada, 6 at bob.",

@@ -16,6 +16,7 @@ from raflora.coordinator.federation.events import (
     FederationReopened,
     RolledBack,
     RulesChanged,
+    StopSet,
     TrainingChanged,
 )
 from raflora.coordinator.federation.head import Head, Retraining
@@ -55,8 +56,9 @@ def change_training(state: State, request: ChangeTraining, now: float) -> Decisi
     if "learning_rate" in request.settings:
         training = replace(training, start_fraction=1.0)
     ends = (_end_in(parse_duration(request.finish_in), now),) if request.finish_in else ()
+    goes_on = _without_stop(state) if request.passes or request.num_rounds else ()
     if (training, num_rounds) == (continued, before):
-        if not ends:
+        if not (ends or goes_on):
             return NOTHING
         training = current
     named = [f"training.{name} = {value}" for name, value in request.settings.items()]
@@ -65,8 +67,9 @@ def change_training(state: State, request: ChangeTraining, now: float) -> Decisi
     named += [f"rounds.finish_in = {request.finish_in}"] * bool(ends)
     sentence = f"from round {number} on: {', '.join(named)}"
     change = Change(state.round, sentence, training, num_rounds, state.configured_rounds)
-    reopens = (FederationReopened(),) if ends and state.phase is Phase.FINISHED and num_rounds > state.round else ()
-    return Outcome.ACCEPTED, (TrainingChanged(change), *reopens, *ends)
+    has_rounds = num_rounds > state.round and (goes_on or not state.is_stopped)
+    reopens = (FederationReopened(),) if ends and state.phase is Phase.FINISHED and has_rounds else ()
+    return Outcome.ACCEPTED, (TrainingChanged(change), *goes_on, *reopens, *ends)
 
 
 def change_rules(state: State, request: ChangeRules, now: float) -> Decision:
@@ -78,6 +81,7 @@ def change_rules(state: State, request: ChangeRules, now: float) -> Decision:
     if not is_edited:
         rules = replace(rules, num_rounds=before)
     events: tuple[Event, ...] = (RulesChanged(rules),) if rules != state.rules else ()
+    events += _without_stop(state) if is_edited else ()
     if state.finish_at is not None and rules.finish_in_seconds != state.known_rules.finish_in_seconds:
         events += (_end_in(rules.finish_in_seconds, now),)
     current = state.training or rules.training
@@ -92,6 +96,11 @@ def change_rules(state: State, request: ChangeRules, now: float) -> Decision:
         change = Change(state.round, f"from round {number} on: {setting}", training, num_rounds, rules.num_rounds)
         return Outcome.ACCEPTED, (*events, TrainingChanged(change))
     return (Outcome.ACCEPTED, events) if events else NOTHING
+
+
+def _without_stop(state: State) -> tuple[StopSet, ...]:
+    """Take back a stop, because the operator has asked for rounds since."""
+    return (StopSet(False),) * state.is_stopped
 
 
 def _passes_in(rules: Rules) -> float:
@@ -163,7 +172,7 @@ def retrain(state: State, request: Retrain, now: float) -> Decision:
     change = replace(change, sentence=f"to go on without a removed site, the operator {change.sentence}")
     retraining = Retraining(state.round, number, "" if number else start_digest, head.since if drops_head else {})
     event = RolledBack(change, now, kept=tuple(each for each in candidates if each <= number), retraining=retraining)
-    return Outcome.ACCEPTED, (paused_if_unmasking(state, event),)
+    return Outcome.ACCEPTED, (*_without_stop(state), paused_if_unmasking(state, event))
 
 
 def _training_after(state: State, target: RoundRecord, initial: Training) -> Training:

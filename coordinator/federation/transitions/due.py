@@ -38,6 +38,8 @@ from raflora.coordinator.federation.transitions.planning import due_plan
 from raflora.coordinator.federation.transitions.repeated_sums import next_cohort, pause_for_other_members
 from raflora.coordinator.federation.transitions.sizing import due_sizing
 
+_BY_OPERATOR = "the operator stopped it"
+
 
 def due(state: State, now: float, full_at: float = -inf, progress_at: ProgressTimes = no_progress) -> Event | None:
     """Return the next event that is due without a request, or None.
@@ -91,7 +93,8 @@ def _is_awaiting(state: State, opened: OpenRound) -> bool:
 def _due_between_rounds(state: State, now: float) -> Event | None:
     if state.phase is Phase.FINISHED:
         return FederationReopened() if _has_rounds_left(state) else due_scoring(state, now)
-    is_held_back = state.is_paused and not state.has_trained_all  # a pause holds back rounds, but not the end
+    # A pause holds back rounds, but not the end.
+    is_held_back = state.is_paused and not (state.has_trained_all or state.trains_no_more)
     if state.phase is not Phase.WAITING_FOR_CLIENTS or is_held_back:
         return None
     rules = state.known_rules
@@ -99,7 +102,7 @@ def _due_between_rounds(state: State, now: float) -> Event | None:
         return _evaluation(state, now) if state.active_clients else EvaluationClosed(now)
     if state.round >= rules.num_rounds:
         return FederationStopped("")
-    if reason := reason_to_stop(state.best, rules.stopping):
+    if reason := _BY_OPERATOR if state.trains_no_more else reason_to_stop(state.best, rules.stopping):
         return FederationStopped(reason)
     if not _has_enough(state):
         return None
@@ -148,7 +151,7 @@ def _has_rounds_left(state: State) -> bool:
     """Return whether the rules, which may have changed since the federation finished, call for more rounds."""
     rules = state.known_rules
     is_still_stopped = bool(state.stopped_early and reason_to_stop(state.best, rules.stopping))
-    return state.round < rules.num_rounds and not is_still_stopped
+    return state.round < rules.num_rounds and not (is_still_stopped or state.is_stopped)
 
 
 def _due_in_round(state: State, opened: OpenRound, now: float, full_at: float) -> Event | None:

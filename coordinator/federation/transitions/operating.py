@@ -10,6 +10,7 @@ from raflora.coordinator.federation.events import (
     PauseSet,
     RankSet,
     RoundAbandoned,
+    StopSet,
 )
 from raflora.coordinator.federation.requests import (
     NOTHING,
@@ -22,6 +23,7 @@ from raflora.coordinator.federation.requests import (
     Resume,
     Revoke,
     SetRank,
+    Stop,
     Withdraw,
 )
 from raflora.coordinator.federation.rounds import Kind, OpenRound
@@ -41,10 +43,19 @@ def pause(state: State, _request: Pause, _now: float) -> Decision:
 
 
 def resume(state: State, _request: Resume, _now: float) -> Decision:
-    """Resume a paused federation, or stop waiting for invited sites."""
-    if state.is_paused:
-        return Outcome.ACCEPTED, (PauseSet(False),)
+    """Resume a paused or stopped federation, or stop waiting for invited sites."""
+    if state.is_paused or state.is_stopped:
+        return Outcome.ACCEPTED, (*[PauseSet(False)] * state.is_paused, *[StopSet(False)] * state.is_stopped)
     return (Outcome.ACCEPTED, (end_of_wait(state),)) if missing_invited(state) else NOTHING
+
+
+def stop(state: State, _request: Stop, _now: float) -> Decision:
+    """End the federation after the open round, or after the latest one if none is open."""
+    if state.is_stopped or state.has_finished:
+        return NOTHING
+    if not state.round and state.open_training is None:
+        raise InvalidRequest("round 1 is not open, so there is no run to stop; `raflora pause` holds it back")
+    return Outcome.ACCEPTED, (StopSet(True),)
 
 
 def close_round(state: State, request: CloseRound, now: float) -> Decision:

@@ -27,6 +27,20 @@ class ResumeResponse(_message.Message):
     explanation: str
     def __init__(self, explanation: _Optional[str] = ...) -> None: ...
 
+class StopRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class StopResponse(_message.Message):
+    __slots__ = ("explanation", "last_round", "has_finished")
+    EXPLANATION_FIELD_NUMBER: _ClassVar[int]
+    LAST_ROUND_FIELD_NUMBER: _ClassVar[int]
+    HAS_FINISHED_FIELD_NUMBER: _ClassVar[int]
+    explanation: str
+    last_round: int
+    has_finished: bool
+    def __init__(self, explanation: _Optional[str] = ..., last_round: _Optional[int] = ..., has_finished: bool = ...) -> None: ...
+
 class CloseRoundRequest(_message.Message):
     __slots__ = ("round",)
     ROUND_FIELD_NUMBER: _ClassVar[int]

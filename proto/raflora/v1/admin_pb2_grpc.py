@@ -45,6 +45,11 @@ class AdminServiceStub(object):
                 request_serializer=raflora_dot_v1_dot_admin__pb2.ResumeRequest.SerializeToString,
                 response_deserializer=raflora_dot_v1_dot_admin__pb2.ResumeResponse.FromString,
                 _registered_method=True)
+        self.Stop = channel.unary_unary(
+                '/raflora.v1.AdminService/Stop',
+                request_serializer=raflora_dot_v1_dot_admin__pb2.StopRequest.SerializeToString,
+                response_deserializer=raflora_dot_v1_dot_admin__pb2.StopResponse.FromString,
+                _registered_method=True)
         self.CloseRound = channel.unary_unary(
                 '/raflora.v1.AdminService/CloseRound',
                 request_serializer=raflora_dot_v1_dot_admin__pb2.CloseRoundRequest.SerializeToString,
@@ -99,7 +104,14 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Resume(self, request, context):
-        """Resumes a paused federation, or ends the wait for invited sites before the first round.
+        """Resumes a paused or stopped federation, or ends the wait for invited sites before the first round.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Stop(self, request, context):
+        """Makes the open round the last one. Its evaluation and the scoring of answers follow as at any other end.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -174,6 +186,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.Resume,
                     request_deserializer=raflora_dot_v1_dot_admin__pb2.ResumeRequest.FromString,
                     response_serializer=raflora_dot_v1_dot_admin__pb2.ResumeResponse.SerializeToString,
+            ),
+            'Stop': grpc.unary_unary_rpc_method_handler(
+                    servicer.Stop,
+                    request_deserializer=raflora_dot_v1_dot_admin__pb2.StopRequest.FromString,
+                    response_serializer=raflora_dot_v1_dot_admin__pb2.StopResponse.SerializeToString,
             ),
             'CloseRound': grpc.unary_unary_rpc_method_handler(
                     servicer.CloseRound,
@@ -271,6 +288,33 @@ class AdminService(object):
             '/raflora.v1.AdminService/Resume',
             raflora_dot_v1_dot_admin__pb2.ResumeRequest.SerializeToString,
             raflora_dot_v1_dot_admin__pb2.ResumeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Stop(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raflora.v1.AdminService/Stop',
+            raflora_dot_v1_dot_admin__pb2.StopRequest.SerializeToString,
+            raflora_dot_v1_dot_admin__pb2.StopResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -36,7 +36,9 @@ class AdminServiceStub:
     Pause: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PauseRequest, _admin_pb2.PauseResponse]
     """Stops new rounds from opening. The open round continues."""
     Resume: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ResumeRequest, _admin_pb2.ResumeResponse]
-    """Resumes a paused federation, or ends the wait for invited sites before the first round."""
+    """Resumes a paused or stopped federation, or ends the wait for invited sites before the first round."""
+    Stop: _grpc.UnaryUnaryMultiCallable[_admin_pb2.StopRequest, _admin_pb2.StopResponse]
+    """Makes the open round the last one. Its evaluation and the scoring of answers follow as at any other end."""
     CloseRound: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CloseRoundRequest, _admin_pb2.CloseRoundResponse]
     """Closes the open round now, with the updates that have arrived."""
     AbortRound: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AbortRoundRequest, _admin_pb2.AbortRoundResponse]
@@ -64,7 +66,9 @@ class AdminServiceAsyncStub(AdminServiceStub):
     Pause: _aio.UnaryUnaryMultiCallable[_admin_pb2.PauseRequest, _admin_pb2.PauseResponse]  # type: ignore[assignment]
     """Stops new rounds from opening. The open round continues."""
     Resume: _aio.UnaryUnaryMultiCallable[_admin_pb2.ResumeRequest, _admin_pb2.ResumeResponse]  # type: ignore[assignment]
-    """Resumes a paused federation, or ends the wait for invited sites before the first round."""
+    """Resumes a paused or stopped federation, or ends the wait for invited sites before the first round."""
+    Stop: _aio.UnaryUnaryMultiCallable[_admin_pb2.StopRequest, _admin_pb2.StopResponse]  # type: ignore[assignment]
+    """Makes the open round the last one. Its evaluation and the scoring of answers follow as at any other end."""
     CloseRound: _aio.UnaryUnaryMultiCallable[_admin_pb2.CloseRoundRequest, _admin_pb2.CloseRoundResponse]  # type: ignore[assignment]
     """Closes the open round now, with the updates that have arrived."""
     AbortRound: _aio.UnaryUnaryMultiCallable[_admin_pb2.AbortRoundRequest, _admin_pb2.AbortRoundResponse]  # type: ignore[assignment]
@@ -101,7 +105,15 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ResumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ResumeResponse, _abc.Awaitable[_admin_pb2.ResumeResponse]]:
-        """Resumes a paused federation, or ends the wait for invited sites before the first round."""
+        """Resumes a paused or stopped federation, or ends the wait for invited sites before the first round."""
+
+    @_abc_1.abstractmethod
+    def Stop(
+        self,
+        request: _admin_pb2.StopRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.StopResponse, _abc.Awaitable[_admin_pb2.StopResponse]]:
+        """Makes the open round the last one. Its evaluation and the scoring of answers follow as at any other end."""
 
     @_abc_1.abstractmethod
     def CloseRound(
