@@ -9,14 +9,14 @@ from collections.abc import Mapping
 COMMANDS: Mapping[str, tuple[str, ...]] = {
     "demo": ("--out",),
     "deidentify": ("--out", "--columns", "--list", "--keep", "--classifier"),
-    "plan": ("--model", "--data", "--labels", "--sites", "--global-rank", "--secure-aggregation", "--epsilon"),
+    "plan": ("--model", "--data", "--set", "--labels", "--sites", "--global-rank", "--secure-aggregation", "--epsilon"),
     "init": ("--name", "--model", "--task", "--labels", "--global-rank", "--secure-aggregation", "--epsilon"),
     "site add": ("--folder", "--out"),
     "coordinator": ("--config",),
     "worker": ("--join", "--data", "--model", "--yes", "--config", "--set"),
     "status": ("--identity", "--watch", "--more"),
     "chat": ("--system", "--max-new-tokens"),
-    "predict": ("--out", "--compare"),
+    "predict": ("--out", "--set", "--compare"),
     "audit": ("--adapter", "--all-sites", "--identity"),
     "export": ("--from", "--identity", "--round", "--for", "--merged"),
 }

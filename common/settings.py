@@ -407,8 +407,14 @@ def _put(content: dict[str, Any], keys: list[str], text: str, source: str, sourc
         place = place.setdefault(key, {})
         if not isinstance(place, dict):
             raise ConfigError(f"{source}: {key} is a value, not a section")
-    place[keys[-1]] = parse_value(text)
+    place[keys[-1]] = parse_setting(keys[-1], text)
     sources[".".join(keys)] = source
+
+
+def parse_setting(key: str, text: str) -> Any:
+    """Parse the value of a setting. A column may be called 2024 or true, and its name is still a text."""
+    value = parse_value(text)
+    return text if key.strip().endswith("_column") and not isinstance(value, str) else value
 
 
 def parse_value(text: str) -> Any:

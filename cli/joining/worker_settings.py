@@ -11,7 +11,7 @@ import tomlkit
 from raflora.cli.support.roles import settings_of
 from raflora.cli.support.site_settings import flattened
 from raflora.common.errors import ConfigError
-from raflora.common.settings import parse_value
+from raflora.common.settings import parse_setting
 from raflora.common.system.durable import write_durably
 from raflora.worker.config import WorkerConfig
 
@@ -48,7 +48,7 @@ def parse_overrides(overrides: Iterable[str]) -> Settings:
         key, equals, text = override.partition("=")
         if not equals:
             raise ConfigError(f"--set {override}: expected KEY=VALUE, for example --set data.text_column=note")
-        value = parse_value(text)
+        value = parse_setting(key, text)
         # A file may be named 2026-01-31, and no setting is a date.
         found |= flattened({key.strip(): str(value) if isinstance(value, date | time) else value})
     return found

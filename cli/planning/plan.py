@@ -194,7 +194,10 @@ def plan(
     links: Bandwidth = Bandwidth(),
     promised: PrivacyOptions = PrivacyOptions(),
     offline: Annotated[bool, Parameter(help="Do not use the network for the model.")] = False,
-    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="Override a setting as KEY=VALUE. Repeatable.")] = (),
+    set_: Annotated[
+        tuple[str, ...],
+        Parameter(name="--set", help="A federation's setting, or with --data one of [data], as KEY=VALUE. Repeatable."),
+    ] = (),
     format: Format = "table",
 ) -> None:
     """Estimate the traffic, memory and time of a federation.
@@ -207,13 +210,19 @@ def plan(
     budget = _budget_of(worker, promised)
     subject = PlannedModel(**asdict(prompt_for_model())) if options.ask and not subject.model else subject
     options = replace(options, epsilon=budget.epsilon if budget and not federation else None)
-    config = _planned_config(federation, subject, options, set_, offline=offline)
+    of_site = tuple(each for each in set_ if each.lstrip().startswith("data."))
+    if of_site and not data:
+        raise ConfigError(f"--set {of_site[0]}: this describes a site's records; pass them with --data")
+    of_federation = tuple(each for each in set_ if each not in of_site)
+    config = _planned_config(federation, subject, options, of_federation, offline=offline)
     model = subject.model or _local_model(config, federation)
     spec, base = _shapes(config, model, offline=offline)
     if budget is None and config.aggregation.epsilon:
         budget = PrivacyPolicy(epsilon=config.aggregation.epsilon)
     setting = replace(_setting_of(config, base, step, worker, speeds), is_private=budget is not None)
-    timings = _timings(config, data, model, step, offline=offline) if data else None
+    timings = (
+        _timings(config, [*_site_settings(config, data, model, step, offline=offline), *of_site]) if data else None
+    )
     given = Census(
         sites, site, probe, examples, budget is not None, speeds.tokens_per_second, speeds.tokens or setting.tokens
     )
@@ -278,13 +287,18 @@ def _local_model(config: CoordinatorConfig, federation: Path | None) -> str:
     return str(noted) if noted.name and noted.name == config.model.base_model and noted.is_dir() else ""
 
 
-def _timings(config: CoordinatorConfig, data: Path, model: str, step: SiteStep, *, offline: bool) -> Timings:
-    """Rehearse a site with these records, the --worker file's model and data settings, and the options."""
+def _timings(config: CoordinatorConfig, site_settings: list[str]) -> Timings:
+    """Rehearse a site with these KEY=VALUE settings."""
     require_torch("--data")
     if config.model.task == CUSTOM:
         raise ConfigError("--data cannot time a custom training script; give its speed with --tokens-per-second")
     from raflora.cli.planning.rehearsal import rehearse  # noqa: PLC0415 - it imports most of the worker
 
+    return asyncio.run(rehearse(config, site_settings))
+
+
+def _site_settings(config: CoordinatorConfig, data: Path, model: str, step: SiteStep, *, offline: bool) -> list[str]:
+    """Return the settings for these records: the --worker file's for the model and the data, and the options."""
     file = read_toml(step.worker) if step.worker else {}
     settings = {f"{name}.{key}": value for name in ("model", "data") for key, value in file.get(name, {}).items()}
     given = {
@@ -298,8 +312,7 @@ def _timings(config: CoordinatorConfig, data: Path, model: str, step: SiteStep, 
         "batch_size": step.micro_batch or file.get("batch_size"),
     }
     settings |= {key: value for key, value in given.items() if value is not None}
-    overrides = [f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in settings.items()]
-    return asyncio.run(rehearse(config, overrides))
+    return [f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in settings.items()]
 
 
 def _image_notes(inputs: PlanInputs, model: str, worker: WorkerConfig | None, *, offline: bool) -> tuple[str, ...]:

@@ -50,7 +50,7 @@ class PredictionOptions:
     config: Path | None = None
     """A worker's settings file, whose [data] columns, preprocessing and base model are used."""
     set_: Annotated[tuple[str, ...], Parameter(name="--set")] = ()
-    """A key of [data], such as data.text_column=note or data.label_column=diagnosis. Repeatable."""
+    """A key of [data], such as data.prompt_column=facts or data.label_column=diagnosis. Repeatable."""
     batch_size: PositiveInt | None = None
     """The number of records per forward pass. Default: 32, or more for a small language model."""
     max_new_tokens: PositiveInt | None = None

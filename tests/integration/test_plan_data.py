@@ -36,6 +36,15 @@ def test_a_file_of_chats_gives_the_whole_time(tmp_path, capsys, monkeypatch):
     assert not list((tmp_path / "scratch").rglob("*.arrow"))
 
 
+def test_columns_are_named_as_for_a_worker(tmp_path, capsys):
+    (tmp_path / "a.csv").write_text("Facts,Text\nthe sky,It is blue.\n")
+    command = ["plan", "--model", str(tiny_llama(tmp_path / "model")), "--set", "data.prompt_column=Fact"]
+    assert main(command) == 2
+    assert "pass them with --data" in capsys.readouterr().err
+    assert main([*command, "--data", str(tmp_path / "a.csv")]) == 2
+    assert "data.prompt_column: there is no column 'Fact'" in capsys.readouterr().err
+
+
 @pytest.mark.nightly
 @pytest.mark.parametrize("options", ["", "--epsilon 8"])
 def test_a_classifier_is_rehearsed_too(options, tmp_path, capsys):

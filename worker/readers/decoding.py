@@ -17,7 +17,7 @@ class Verbatim(str):
 
 def decoded_rows(rows: Iterable[Row], asked: Collection[str], json_columns: Collection[str]) -> Iterator[Row]:
     """Yield the records with their `json_columns` parsed, and with a column for each nested key in `asked`."""
-    nested = [name for name in asked if "." in name]
+    nested = sorted(name for name in asked if "." in name)
     for row in rows:
         cells = {name: cell for name in nested if (cell := value_at(row.values, name)) is not None}
         cells |= {name: decoded(row.values[name]) for name in json_columns if name in row.values}

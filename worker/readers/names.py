@@ -36,7 +36,9 @@ class Columns:
 
     def __init__(self, asked: Collection[str] = ()) -> None:
         self.asked = frozenset(asked)
-        self._by_normalized = {normalize_name(name): name for name in asked}
+        # Defaults are normalized already, so any other spelling is the user's, and wins.
+        ordered = sorted(asked, key=lambda name: (name != normalize_name(name), name))
+        self._by_normalized = {normalize_name(name): name for name in ordered}
         self.named = lru_cache(_MOST_KEPT)(self._named)
 
     def record(self, values: dict[str, Any]) -> Mapping[str, Any]:

@@ -38,7 +38,7 @@ from raflora.worker.data.records.labels import Labels
 from raflora.worker.data.records.one_hot import class_columns, indicator_columns, is_unknown, is_unmarked, mark_in
 from raflora.worker.data.records.targets import LabelSetReader
 from raflora.worker.readers.decoding import decoded
-from raflora.worker.readers.layouts import CONTEXT_NAMES, layout_of
+from raflora.worker.readers.layouts import CONTEXT_NAMES, PROMPT_NAMES, layout_of
 from raflora.worker.readers.rows import DataError, Row, by_file, is_null
 
 TEXTS = "sequence-classification"
@@ -332,6 +332,25 @@ def advice_to_read(table: Table, name: str) -> str:
     )
 
 
+def pair_advice(table: Table, one: str, other: str) -> str:
+    """Return how to train one column as the response to another.
+
+    Unless a name tells which is which, that is both directions, first the one in which the file has the columns.
+    """
+    first, second = sorted((one, other), key=table.names.index)
+    directions = [(first, second), (second, first)]
+    named = [(a, b) for a, b in directions if _names_input(a) or names_answer(b) or names_reasoning(b)]
+    return "; or ".join(
+        f"to train {response!r} as the response to {prompt!r}: "
+        f"{setting('prompt_column', prompt)} {setting('response_column', response)}"
+        for prompt, response in named or directions
+    )
+
+
+def _names_input(name: str) -> bool:
+    return not name_words(name).isdisjoint((*PROMPT_NAMES, *CONTEXT_NAMES))
+
+
 def _may_be_missing_answer(table: Table, name: str) -> bool:
     """Return whether records to predict have a prompt but no answer, and the column is not named as a context."""
     config = table.config
@@ -351,8 +370,7 @@ def _advice_as_input(table: Table, first: str) -> str:
     elif (table.format == PROMPT_RESPONSE or "prompt_column" in table.spec.columns) and config.context_column is None:
         use = f"to append {first!r} to the prompt: {setting('context_column', first)}"
     elif table.format == TEXT:
-        flags = f"{setting('prompt_column', config.text_column)} {setting('response_column', first)}"
-        use = f"to train {first!r} as the response to {config.text_column!r}: {flags}"
+        use = pair_advice(table, config.text_column, first)
     else:
         can_merge = not table.spec.reads_files and table.task != ENTITIES
         return "to use the text, merge it into a column that is read; " if can_merge else ""

@@ -24,6 +24,7 @@ from raflora.worker.data.columns.checks import (
     filled_records,
     known_records,
     mapped_table,
+    pair_advice,
     setting,
 )
 from raflora.worker.data.columns.conventions import ambiguous_list, check_null_fields, conventions_of, named_options
@@ -31,6 +32,7 @@ from raflora.worker.data.columns.label_map import label_map_for, with_mapped_lab
 from raflora.worker.data.columns.unread import review
 from raflora.worker.data.groups import likely_grouping
 from raflora.worker.data.hold_out import row_fingerprints
+from raflora.worker.data.records.conversations import PROMPT_RESPONSE, TEXT
 from raflora.worker.data.records.image_records import image_columns
 from raflora.worker.data.records.labels import LabelColumn, Labels
 from raflora.worker.data.records.one_hot import are_exclusive, class_columns, indicator_columns
@@ -52,6 +54,7 @@ from raflora.worker.readers.split_marks import split_in_cell
 _SAMPLE = 1000  # records from which settings are suggested
 _NEEDED = {"text_column", "text_pair_column", "label_column", "prompt_column", "context_column", "response_column"}
 _NEEDED |= {"audio_column", "chosen_column", "rejected_column", "reasoning_column"}
+_PAIR = frozenset({"prompt_column", "response_column"})
 
 
 @dataclass(frozen=True)
@@ -91,6 +94,7 @@ def detect_columns(
     try:
         found = _detect(table, chosen)
         _check_same_names(rows, found)
+        found = found if has_trained else _with_chosen_format(table, found, chosen)
         table = in_one_layout(replace(table, config=found.applied_to(table.config)))
         if not has_trained:
             found = replace(found, conventions=_checked_conventions(table))
@@ -116,6 +120,16 @@ def detect_columns(
     marks = {name for name in table.unread if any(split_in_cell(name, str(row.values.get(name))) for row in rows)}
     unread = tuple(name for name in table.unread if name not in (grouped, *marks))
     return replace(found, unread=unread if table.required and not is_document(rows[0]) else ())
+
+
+def _with_chosen_format(table: Table, found: DetectedColumns, chosen: Mapping[str, str]) -> DetectedColumns:
+    """Add `data.format` if columns with usual names would otherwise be read in place of the chosen ones."""
+    if table.task != CAUSAL_LM or table.config.format != "auto" or "messages_column" in chosen:
+        return found
+    wanted = PROMPT_RESPONSE if _PAIR & chosen.keys() else TEXT if "text_column" in chosen else ""
+    read = replace(_leading_part(table, chosen), config=found.applied_to(table.config)).format
+    is_overridden = wanted and read not in (wanted, "")
+    return replace(found, columns={**found.columns, "format": wanted}) if is_overridden else found
 
 
 def in_one_layout(table: Table, *, needs_answer: bool = True) -> Table:
@@ -261,10 +275,9 @@ def _language_inputs(table: Table) -> Mapping[str, str]:
     if chosen.get("context_column") == "context":  # the placeholder of an export, which detection finds by itself
         del chosen["context_column"]
     with suppress(ConfigError):
-        found = _detect(table, chosen).columns
-        if "text_column" not in found:
-            return found
-    return _open_questions(table, chosen)
+        if "text_column" not in (found := _detect(table, chosen)).columns:
+            return _with_chosen_format(table, found, chosen).columns
+    return _with_chosen_format(table, DetectedColumns(_open_questions(table, chosen)), chosen).columns
 
 
 def _open_questions(table: Table, chosen: Mapping[str, str]) -> Mapping[str, str]:
@@ -376,7 +389,16 @@ def _named_columns(table: Table, chosen: Mapping[str, str], free: Sequence[str])
         elif not (table.spec.target is Target.PREFERENCE and key == "prompt_column"):
             flags = " ".join(setting(each, found.get(each, "NAME")) for each in keys)
             raise ConfigError(f"data: the columns are {', '.join(table.names)}; name those to read with {flags}")
+    if table.task == SEQ2SEQ and _PAIR.isdisjoint(chosen):
+        _check_direction(table, found["prompt_column"], found["response_column"])
     return DetectedColumns(found, found.get(keys[0], ""), found[keys[1]])
+
+
+def _check_direction(table: Table, source: str, target: str) -> None:
+    """Raise ConfigError if only the name `text` makes a column the source. As a later one, it may be the target."""
+    is_named = normalize_name(target) in table.spec.columns["response_column"] or contents.names_answer(target)
+    if normalize_name(source) == "text" and not is_named and table.names.index(target) < table.names.index(source):
+        raise ConfigError(f"data: either column could be the input; {pair_advice(table, source, target)}")
 
 
 def _label_set_column(table: Table, names: Sequence[str]) -> str:
@@ -412,17 +434,20 @@ def _number_column(table: Table, names: Sequence[str]) -> str:
 
 def _language_columns(table: Table, chosen: Mapping[str, str], free: Sequence[str]) -> DetectedColumns:
     config = table.config
-    is_pair = config.format == "prompt-response" or bool({"prompt_column", "response_column"} & chosen.keys())
+    is_pair = config.format == PROMPT_RESPONSE or bool(_PAIR & chosen.keys())
     if not is_pair and (config.format == "text" or {"text_column", "messages_column"} & chosen.keys()):
         return DetectedColumns()
     if not is_pair and (messages := first_named(MESSAGES_NAMES, free)):
         return DetectedColumns({} if messages == config.messages_column else {"messages_column": messages})
-    if (found := _prompt_and_response(table, chosen, free)).columns or table.format:
+    is_readable = table.format == PROMPT_RESPONSE if is_pair else bool(table.format)
+    if (found := _prompt_and_response(table, chosen, free)).columns or is_readable:
         return found
     strings = [name for name in free if contents.holds_strings(table.rows, name)]
     texts = [name for name in strings if contents.holds_text(table.rows, name, has_classes=False)]
     if len(texts) == len(free) == 1 and not is_pair:
         return DetectedColumns({"text_column": texts[0]})
+    if len(strings) == len(free) == 2 and _PAIR.isdisjoint(chosen):
+        raise ConfigError(f"data: the columns are {', '.join(table.names)}; {pair_advice(table, *strings)}")
     raise ConfigError(
         f"data: the columns are {', '.join(table.names)}; name the input and the answer with "
         "--set data.prompt_column=NAME --set data.response_column=NAME, or plain text with --set data.text_column=NAME"
@@ -434,7 +459,7 @@ def _image_text_columns(
 ) -> DetectedColumns:
     """Find the images, and either the conversation or the answer and its optional question."""
     config = table.config
-    is_table = config.format == "prompt-response" or bool({"prompt_column", "response_column"} & chosen.keys())
+    is_table = config.format == PROMPT_RESPONSE or bool(_PAIR & chosen.keys())
     lists = [name for name in free if table.rows and isinstance(parse_literal(table.rows[0].values.get(name)), list)]
     usual = first_named(MESSAGES_NAMES, free) or first_named(("texts",), lists)
     messages = "" if is_table else config.messages_column if config.messages_column in table.names else usual
@@ -448,7 +473,7 @@ def _image_text_columns(
                 f"data: the columns are {', '.join(table.names)}; name the answer with "
                 f"{setting('response_column', 'NAME')}, and any question with {setting('prompt_column', 'NAME')}"
             )
-        context = chosen.get("context_column") or first_named(CONTEXT_NAMES, set(free) - {prompt})
+        context = chosen.get("context_column") or first_named(CONTEXT_NAMES, (n for n in free if n != prompt))
         is_choice = config.choices_column in table.names and normalize_name(response) in ("answer", "label")
         key = "answer_column" if is_choice and "response_column" not in chosen else "response_column"
         columns = {"prompt_column": prompt, "context_column": context, key: response}
