@@ -25,11 +25,15 @@ def repeats_per_pass(records: Sequence[int], epoch_parts: int, batch_size: int) 
 
 
 def rate_in_short_run(trained_records: float, rank_share: float) -> float:
-    """Return the factor on the learning rate. A run's noise grows with the root of its length.
+    """Return the factor on the learning rate. A run's noise grows with the root of its length."""
+    return min(rate_limit(rank_share), round(max(1.0, sqrt(_USUAL_RECORDS / trained_records)), 1))
+
+
+def rate_limit(rank_share: float) -> float:
+    """Return the highest factor on the learning rate, if the lowest rank is this share of the global rank.
 
     A site with a small share of the global rank takes longer steps already. The product of both factors is at most
     `max_rank_factor`, since longer steps make the model forget.
     """
     recipe = VERSIONS[WITH_ADAPTER_MUON]
-    most = min(_MAX_RATE_FACTOR, recipe.max_rank_factor / recipe.rank_factor(rank_share))
-    return round(min(most, max(1.0, sqrt(_USUAL_RECORDS / trained_records))), 1)
+    return round(min(_MAX_RATE_FACTOR, recipe.max_rank_factor / recipe.rank_factor(rank_share)), 1)

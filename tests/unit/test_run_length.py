@@ -1,5 +1,6 @@
 """With `training.decay = "cooldown"`, a run goes on while its held-out records improve, or says that it should."""
 
+from itertools import compress
 from statistics import fmean
 
 import pytest
@@ -89,6 +90,20 @@ def test_the_rate_is_raised_less_if_a_low_rank_has_made_the_steps_longer(lowest,
     for (name, site), rank in zip(CLINICS.items(), (128, lowest, 128), strict=True):
         run.join(name, *site, rank=rank)
     assert max(rates_of(run.until())) == pytest.approx(rate)
+
+
+@pytest.mark.parametrize(("late", "chosen", "rate"), [(32, 0, 2e-3), (16, 0, 1.4e-3), (4, 0, 1e-3), (4, 3e-3, 3e-3)])
+def test_a_low_rank_that_comes_after_round_1_limits_the_rate_too(late, chosen, rate):
+    run = run_with(falling, falling, sites={}, global_rank=128)
+    for name, site in CLINICS.items():
+        run.join(name, *site, rank=128)
+    run.until(1)
+    if chosen:
+        run.set("training.learning_rate", chosen)
+    run.join("late", 36, 30.0, rank=late)
+    history = run.until().state.history
+    with_it = [len(record.contributions) == 4 for record in history]
+    assert max(compress(rates_of(run), with_it)) == pytest.approx(rate)
 
 
 def test_a_rate_that_the_operator_has_chosen_is_not_raised():

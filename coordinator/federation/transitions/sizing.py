@@ -4,7 +4,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from raflora.common.recipe.momentum import factor_without_momentum
-from raflora.common.recipe.run_length import USUAL_LEARNING_RATE, USUAL_REPEATS, rate_in_short_run, repeats_per_pass
+from raflora.common.recipe.run_length import (
+    USUAL_LEARNING_RATE,
+    USUAL_REPEATS,
+    rate_in_short_run,
+    rate_limit,
+    repeats_per_pass,
+)
 from raflora.common.recipe.versions import FIRST
 from raflora.coordinator.federation.events import TrainingChanged
 from raflora.coordinator.federation.rules import Planning, Rules
@@ -51,7 +57,7 @@ def sized_passes(state: State, rules: Rules) -> float:
 
 
 def due_sizing(state: State) -> TrainingChanged | None:
-    """Return the change for few records before round 1, or its end once the rule no longer applies."""
+    """Return the change for few records before round 1, a lower rate for a lower rank, or the rule's end."""
     rules = state.known_rules
     current = state.training
     if current is None or (state.round and not current.has_few_records):
@@ -61,7 +67,7 @@ def due_sizing(state: State) -> TrainingChanged | None:
     # A site that cannot take short rounds has a budget or a quota for the announced ones, or its own training loop.
     applies = _are_few(rules.planning, records) and all(c.profile.min_round_examples for c in state.enrolled_to_train)
     if current.has_few_records:
-        return None if applies else _end(state, current, given.learning_rate)
+        return _lowered(state, current, given) if applies else _end(state, current, given.learning_rate)
     is_as_given = (current.learning_rate, current.passes) == (given.learning_rate, given.passes)
     if not (applies and is_as_given and current.passes):
         return None
@@ -70,10 +76,33 @@ def due_sizing(state: State) -> TrainingChanged | None:
     return planned_change(state, sentence, wanted, rounds_for(state, wanted.passes or 0.0))
 
 
+def _lowered(state: State, current: Training, given: Training) -> TrainingChanged | None:
+    """Limit the raised learning rate anew, since a site of a lower rank may have joined, or a rank may have fallen."""
+    rules = state.known_rules
+    if not (rules.planning and rules.planning.trains_until_learned and _has_sized_rate(state)):
+        return None
+    rank = _lowest_rank(state)
+    rate = given.learning_rate * rate_limit(rank / rules.global_rank)
+    if current.learning_rate <= rate:
+        return None
+    sentence = f"a site trains at rank {rank}, so the coordinator has lowered the learning rate to {rate:.3g}"
+    return planned_change(state, sentence, replace(current, learning_rate=rate), rules.num_rounds)
+
+
+def _has_sized_rate(state: State) -> bool:
+    """Return whether this module has chosen the learning rate, and not an operator or a rollback."""
+    before = state.known_rules.training
+    is_sized = False
+    for change in state.changes:
+        if before is not None and change.training.learning_rate != before.learning_rate:
+            is_sized = change.is_planned
+        before = change.training
+    return is_sized
+
+
 def _end(state: State, current: Training, given_rate: float) -> TrainingChanged:
     """Return to the settings' learning rate, unless an operator or a rollback has chosen another."""
-    raised = next(each.training for each in state.changes if each.training.has_few_records)
-    rate = given_rate if current.learning_rate == raised.learning_rate else current.learning_rate
+    rate = given_rate if _has_sized_rate(state) else current.learning_rate
     number = state.round + 1
     num_rounds = state.known_rules.num_rounds
     training = current.continued(number, like=number, num_rounds=num_rounds)
