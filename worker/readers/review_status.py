@@ -15,9 +15,12 @@ import structlog
 
 from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.rows import DataError, Row, is_null, unwrapped
+from raflora.worker.readers.status_words import in_english
 
-_YES = frozenset({"true", "yes", "1", "1.0", "t", "y", "ja", "oui", "si", "sí", "wahr"})
-_NO = frozenset({"false", "no", "0", "0.0", "f", "n", "nein", "non", "falsch"})
+_YES = frozenset(
+    {"true", "yes", "1", "1.0", "t", "y", "ja", "oui", "si", "sí", "sì", "wahr", "vrai", "verdadero", "vero"}
+)
+_NO = frozenset({"false", "no", "0", "0.0", "f", "n", "nein", "non", "falsch", "faux", "falso"})
 # For each column: the values that a tool writes, and whether each value marks a valid record.
 _TOOLS: Mapping[str, Mapping[str, bool]] = {
     "answer": {"accept": True, "reject": False, "ignore": False},  # Prodigy
@@ -132,7 +135,8 @@ def _words(name: str) -> frozenset[str]:
 
 
 def _single_words(name: str) -> list[str]:
-    return re.findall(r"[^\W_]+", normalize_name(re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name)))
+    words = re.findall(r"[^\W_]+", normalize_name(re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name)))
+    return list(map(in_english, words))
 
 
 def _is_of_record(text: str) -> bool:
@@ -160,7 +164,7 @@ def _suggests_invalid(column: str, word: str) -> bool:
     """Return whether a cell may mark its record as not valid."""
     named = _words(column)
     is_of_record = _is_of_record(column.rpartition(".")[2])
-    is_denied = word in _NO or word.startswith(("not ", "no "))
+    is_denied = word in _NO or " ".join(_single_words(word)).startswith(("not ", "no "))
     said = _words(word) if len(_single_words(word)) <= _LONGEST_VERDICT else frozenset[str]()
     against = _AGAINST | _REFUSED if named & _CONSENT else _AGAINST
     says_so = not is_denied and bool(said & _WITHDRAWN or (said & against and is_of_record and _is_of_record(word)))
