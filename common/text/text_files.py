@@ -4,7 +4,6 @@ All user-supplied text files are opened here, so data, settings and lists of nam
 """
 
 import codecs
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from io import TextIOWrapper
@@ -13,13 +12,18 @@ from shlex import quote
 from typing import Any, BinaryIO, TextIO
 
 _PZSTD = b"\x50\x2a\x4d\x18"  # the skippable frame with which pzstd begins, and which xopen does not know
-_LIKE_BZIP2 = re.compile(rb"BZh(?!\d1AY&SY|\d\x17)")  # text, such as a random ID, that xopen would take for bzip2
+# xopen would open these too, but Python ends such a file without an error at a later stream that begins damaged.
+_BZIP2 = b"BZh"  # a text, such as a random ID, may begin like this too
+_XZ = b"\xfd7zXZ\0"
+_REPACK = "unpack it, or compress it with gzip or zstd"
 # The magic bytes of files that are not text, with a description and a remedy for each.
 _NO_TEXT = {
     b"PK\x03\x04": "an Excel workbook or another zip file; give a workbook the extension .xlsx, or unpack it",
     b"\xd0\xcf\x11\xe0": "an Excel workbook; save it as .xlsx or as CSV UTF-8",
     b"PAR1\x15": "a parquet file; give it the extension .parquet",
     b"version https://git-lfs": "a Git LFS pointer; `git lfs pull` fetches the file itself",
+    **{b"%s%d1AY&SY" % (_BZIP2, level): f"a bzip2 file; {_REPACK}" for level in range(1, 10)},
+    _XZ: f"an xz file; {_REPACK}",
     b"%PDF-": "a PDF; save its content as text",
     b"\x89PNG": "an image",
     b"\xff\xd8\xff": "an image",
@@ -30,7 +34,7 @@ _BOMS = {
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
-_CODEC_ERRORS = ("error", "IsalError", "BadGzipFile", "LZMAError", "ZstdError")
+_CODEC_ERRORS = ("error", "IsalError", "BadGzipFile", "ZstdError")
 _SNIFF_BYTES = 4096  # bytes used to detect the encoding
 # The encodings of Western Windows, Excel on a Mac, DOS and sqlcmd, Russian Windows and Chinese Windows.
 _LEGACY = ("windows-1252", "macintosh", "cp850", "windows-1251", "gb18030")
@@ -109,7 +113,7 @@ def _decompressed(path: Path) -> Iterator[tuple[BinaryIO, bytes]]:
     # xopen would trust a name, but browsers unpack a download and leave its extension.
     with path.open("rb") as named, open(named.fileno(), "rb", closefd=False) as raw:
         form = "zst" if raw.peek().startswith(_PZSTD) else None
-        file: Any = raw if _LIKE_BZIP2.match(raw.peek()) else xopen(raw, "rb", threads=0, format=form)
+        file: Any = raw if raw.peek().startswith((_BZIP2, _XZ)) else xopen(raw, "rb", threads=0, format=form)
         try:
             with file:
                 yield file, file.peek(_SNIFF_BYTES)[:_SNIFF_BYTES]

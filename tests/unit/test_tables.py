@@ -2,6 +2,7 @@
 
 import bz2
 import gzip
+import lzma
 from pathlib import Path
 from typing import Any
 
@@ -337,14 +338,21 @@ def test_the_content_and_not_the_name_says_how_a_file_is_compressed(tmp_path: Pa
     assert [pairs(path) for path in tmp_path.iterdir()] == [[("hi", "card")]] * 2
 
 
-@pytest.mark.parametrize("start", [gzip.compress(b"", mtime=0)[:10], b"\x28\xb5\x2f\xfd", b"\xfd7zXZ\0"])
+@pytest.mark.parametrize("start", [gzip.compress(b"", mtime=0)[:10], b"\x28\xb5\x2f\xfd"])
 def test_a_corrupt_compressed_file_is_reported(tmp_path: Path, start: bytes) -> None:
     (tmp_path / "a.csv").write_bytes(start + b"\xff" * 99)
     with pytest.raises(DataError, match=r"a\.csv: cannot be decompressed"):
         pairs(tmp_path / "a.csv")
 
 
-@pytest.mark.parametrize("pack", [bytes, bz2.compress])
-def test_a_text_may_begin_with_the_letters_of_bzip2(tmp_path, pack):
-    (tmp_path / "ids.txt").write_bytes(pack(b"BZh4kQ\n"))
+@pytest.mark.parametrize(("pack", "kind"), [(bz2.compress, "bzip2"), (lzma.compress, "xz")])
+@pytest.mark.parametrize("name", ["a.csv", "a.csv.gz"])
+def test_a_format_whose_later_streams_could_be_lost_is_refused(tmp_path, pack, kind, name):
+    (tmp_path / name).write_bytes(pack(b"text,label\ngood,yes\n") + b"\xff" + pack(b"bad,no\n")[1:])
+    with pytest.raises(DataError, match=f"{kind} file; unpack it"):
+        pairs(tmp_path / name)
+
+
+def test_a_text_may_begin_with_the_letters_of_bzip2(tmp_path):
+    (tmp_path / "ids.txt").write_bytes(b"BZh4kQ\n")
     assert read_text(tmp_path / "ids.txt") == "BZh4kQ\n"
