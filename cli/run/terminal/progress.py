@@ -22,7 +22,9 @@ _ACTIVITIES = {
     "the federation is over": "fetching the global adapter",
 }
 # These events say themselves what the worker does.
-_ONGOING = re.compile(r"waiting for the |asking |generating answers|Scoring model |.+: [\d,]+ (of [\d,]+ )?records")
+_ONGOING = re.compile(
+    r"waiting for the |downloading |asking |generating answers|Scoring model |.+: [\d,]+ (of [\d,]+ )?records"
+)
 _NOTICES = re.compile(
     r"terminated|the coordinator (is back|goes on)|the comparison is not sent|Your model (takes|is ready)|"
     r"to mark answers|the list of opt-outs has changed|the opt-outs have changed|leakage test|no replay"

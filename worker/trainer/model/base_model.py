@@ -29,6 +29,7 @@ from raflora.worker.config import ModelConfig, not_found_hint
 from raflora.worker.device.hardware import OLDER_GPU_ADVICE
 from raflora.worker.trainer.accelerator import automatic_kind, num_devices
 from raflora.worker.trainer.model.config_overrides import settings_for
+from raflora.worker.trainer.model.download_progress import logging_bar
 from raflora.worker.trainer.model.targets import (
     expert_share,
     is_linear,
@@ -131,6 +132,7 @@ def resolve_folder(config: ModelConfig, *, with_weights: bool = True) -> Path:
             revision=config.revision,
             local_files_only=config.offline,
             allow_patterns=_DOWNLOADED,
+            tqdm_class=logging_bar(config.path),
             # A cached index of the weight files would pass for a downloaded model.
             ignore_patterns=_NOT_INSIDE if with_weights else [*_NOT_INSIDE, "*.safetensors*"],
         )
