@@ -4,9 +4,13 @@ import re
 
 from plans import config_of
 
+from raflora.coordinator.adjustments import change_request
 from raflora.coordinator.federation import events
 from raflora.coordinator.federation.evolve import evolve
-from raflora.coordinator.federation.state import Membership, State
+from raflora.coordinator.federation.explain import explain
+from raflora.coordinator.federation.requests import AbortRound, CloseRound, Outcome, Pause, Request, Resume, Stop
+from raflora.coordinator.federation.state import Membership, Phase, State
+from raflora.coordinator.federation.step import step
 from raflora.coordinator.watching.summary import summary_of
 from raflora.coordinator.watching.verdict import verdict_of
 
@@ -52,6 +56,32 @@ def check_figures_have_sources(state: State) -> None:
             if " of the answers " in text and "on too few records" not in text:
                 sources = [each.sites for each in state.scorings if each.round == number]
             assert any(_are_named(state, names, text) for names in sources if names), text
+
+
+def advised_requests(state: State, config) -> dict[str, Request]:
+    """Return the requests behind the complete commands that the status advises, by command."""
+    verdict = verdict_of(state, 1e-3)
+    now = summary_of(state, config, verdict).next_step
+    texts = (f"`{now.command}`", *now.details, verdict.next_step, explain(state, 0.0))
+    found = {}
+    for command in re.findall(r"`raflora ([^`A-Z]+)`", " ".join(texts)):
+        match command.split():
+            case ["set", *pairs] if pairs:
+                found[command] = change_request(config, state, dict(pair.split("=") for pair in pairs))
+            case ["close-round" | "abort-round" as verb, number]:
+                found[command] = (CloseRound if verb == "close-round" else AbortRound)(int(number))
+            case ["resume" | "stop" | "pause" as verb]:
+                found[command] = {"resume": Resume, "stop": Stop, "pause": Pause}[verb]()
+    return found
+
+
+def check_advice_is_accepted(state: State, now: float, config=CONFIG) -> None:
+    """Check that no advised command is refused or ignored, and that one which asks for more training starts it."""
+    for command, request in advised_requests(state, config).items() if state.rules else ():
+        transition = step(state, request, now)
+        assert transition.outcome is Outcome.ACCEPTED, command
+        if state.phase is Phase.FINISHED and "learning_rate" not in command:
+            assert not transition.state.has_finished, command
 
 
 def _check_same_records(state: State, numbers) -> None:

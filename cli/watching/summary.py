@@ -10,7 +10,7 @@ from raflora.common.telemetry.metric_names import SCORES
 from raflora.v1 import status_pb2 as pb
 
 QUALITY = "How good is it?"
-_QUOTED_COMMAND = re.compile(r"`raflora (export|audit --all-sites)[^`]*")
+_QUOTED_COMMAND = re.compile(r"`raflora (export|audit --all-sites|set |resume|stop)[^`]*")
 
 
 def answers_in(status: pb.FederationStatus) -> dict[str, pb.Answer]:

@@ -59,6 +59,8 @@ def _way_on(state: State, opened: OpenRound, num_left: int) -> tuple[str, str]:
     if num_left < fewest and opened.kind is not Kind.EVALUATE:
         return f"raflora abort-round {number}", "Too few sites are left to complete the round. The command discards it."
     when = " Run it once the other sites have finished the round." * (opened.tally.done < num_left)
+    if opened.kind is not Kind.EVALUATE and opened.tally.done < (1 if opened.step is MaskedStep.WORK else fewest):
+        return "raflora status --watch", "Once the other sites have finished, the status says how to go on without it."
     return f"raflora close-round {number}", f"The command goes on without the site, which can return later.{when}"
 
 

@@ -41,8 +41,8 @@ _OWNERS_DECIDE = frozenset({"rb-lora", "replication"})
 _WEIGHT_FLOOR = "method raflora and an aggregation.weight_floor (such as 0.3)"
 _RESUME = "When the sites are available again, run `raflora resume`."
 _UNTRAINED_RANKS = (
-    "Bring back a site of that rank, or run `raflora evict` for sites that will not return. Until then, the adapter "
-    "keeps what it has learned in those ranks."
+    "Bring back a site of that rank, or run `raflora evict NAME` for sites that will not return. Until then, the "
+    "adapter keeps what it has learned in those ranks."
 )
 _HAS_DIVERGED = "the federation paused itself because training diverged: lower the learning rate with `raflora set`"
 NO_BETTER = "the model is no better than the baseline"
@@ -264,7 +264,7 @@ def _divergence(history: Sequence[RoundRecord], options: MethodOptions) -> Itera
         about,
         f"{about}: rounds {first.number} to {last.number} took its norm from {norms[-1 - SPAN]:.3g} to "
         f"{norms[-1]:.3g}, the training loss from {earlier:.3g} to {later:.3g}; lower training.learning_rate "
-        f"with `raflora set` and run `raflora rollback`{floor}",
+        f"with `raflora set` and run `raflora rollback ROUND`{floor}",
     )
 
 
@@ -325,7 +325,7 @@ def _coarse_sum(history: Sequence[RoundRecord]) -> Iterator[HealthWarning]:
         yield HealthWarning(
             about,
             f"{about} in round {numbers[-1]}: the sites with most of the records dropped out, so its errors may exceed "
-            "the others' changes. If the test loss has risen, run `raflora rollback`",
+            "the others' changes. If the test loss has risen, run `raflora rollback ROUND`",
         )
 
 

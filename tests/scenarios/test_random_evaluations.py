@@ -14,7 +14,7 @@ from best_model import BestModel, check_tasks
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from rounds import EVERYBODY, RULES, Act, claims, joins, lost, opened, publishes, returns, uploads
-from summary_properties import check_figures_have_sources, check_verdict_stays
+from summary_properties import check_advice_is_accepted, check_figures_have_sources, check_verdict_stays
 
 from raflora.common.errors import TooBusy
 from raflora.common.reports.answer_scores import Grade, GradedRecord, vector_of
@@ -102,6 +102,7 @@ class Story:
         self.model.compare(self.state)
         check_tasks(self.state)
         check_figures_have_sources(self.state)
+        check_advice_is_accepted(self.state, self.now)
         return transition.outcome
 
     def play(self, story: Step) -> None:

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from plans import config_of
 from rounds import REPORT, RULES
-from summary_properties import check_figures_have_sources, check_verdict_stays
+from summary_properties import check_advice_is_accepted, check_figures_have_sources, check_verdict_stays
 
 from raflora.common.errors import RafloraError
 from raflora.common.secure_aggregation.roster import MaskedStep, threshold_of
@@ -438,6 +438,10 @@ class Histories(RuleBasedStateMachine):
     @invariant()
     def every_figure_names_its_round_and_its_sites(self) -> None:
         check_figures_have_sources(self.state)
+
+    @invariant()
+    def it_accepts_every_step_that_it_advises(self) -> None:
+        check_advice_is_accepted(self.state, self.now)
 
     @invariant()
     def it_can_always_say_why(self) -> None:

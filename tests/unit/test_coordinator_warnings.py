@@ -74,15 +74,15 @@ def test_a_doubling_norm_with_a_rising_loss_warns_from_round_twenty() -> None:
     (sign,) = training_warnings(diverging(20), PAPER)
     assert sign.sentence == (
         "the global adapter seems to diverge: rounds 10 to 20 took its norm from 29.3 to 96.6, the training loss from "
-        "1.14 to 1.32; lower training.learning_rate with `raflora set` and run `raflora rollback`, or start the next "
-        "federation with method raflora and an aggregation.weight_floor (such as 0.3)"
+        "1.14 to 1.32; lower training.learning_rate with `raflora set` and run `raflora rollback ROUND`, or start the "
+        "next federation with method raflora and an aggregation.weight_floor (such as 0.3)"
     )
 
 
 @pytest.mark.parametrize("method", ["flexlora", "fedit"])
 def test_the_advice_fits_the_method(method: str) -> None:
     (sign,) = training_warnings(diverging(), MethodOptions(method))
-    assert sign.sentence.endswith("lower training.learning_rate with `raflora set` and run `raflora rollback`")
+    assert sign.sentence.endswith("lower training.learning_rate with `raflora set` and run `raflora rollback ROUND`")
 
 
 @pytest.mark.parametrize("per_ten_rounds", [1.3, 1.6])
