@@ -17,7 +17,7 @@ from releases import release_of
 from tiny_models import tiny_llama
 
 VERSIONS = {"1ad632b9": "0.8.9", "97220c3f": "0.9.0", "25ba0b4c": "0.10.0", "8111cbf4": "0.11.0"}
-VERSIONS |= {"9d0f3fb3": "0.12.0"}
+VERSIONS |= {"9d0f3fb3": "0.12.0", "7ab8d7ba": "0.12.0"}
 PATTERNS_ONLY = "data.identifier_classifiers=[]"  # or the tests would download the classifier
 COMMANDS = {
     "personalize": ("personalize", "a", "--format=json"),

@@ -24,7 +24,7 @@ from raflora.worker.site_state.egress import MASKED, read_entries
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 REVISION = "8111cbf4"  # its workers train the identifiers
-REPLACING = "9d0f3fb3"
+REPLACING = "9d0f3fb3", "7ab8d7ba"
 
 
 @pytest.fixture(autouse=True)
@@ -63,7 +63,7 @@ async def finish(sites):
 
 
 @pytest.mark.parametrize("mode", SITES)
-@pytest.mark.parametrize("revision", [REVISION, REPLACING])
+@pytest.mark.parametrize("revision", [REVISION, *REPLACING])
 async def test_it_goes_on_with_the_same_records_and_split(revision, mode, tmp_path):
     unpack(tmp_path, name_of(revision, mode))
     sites = SITES[mode]
