@@ -89,7 +89,7 @@ nav:
           - how-to/evaluation.md
           - how-to/metrics.md
           - Personalization: how-to/personalization.md
-          - What the model has learned: how-to/facts.md
+          - A task or facts: how-to/facts.md
           - Forgetting and replay: how-to/forgetting.md
           - Export and serving: how-to/export.md
           - llama.cpp and Ollama: how-to/llama-cpp.md

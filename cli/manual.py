@@ -44,7 +44,7 @@ _TOPICS = {
     "it-department": "firewall hospital ports",
     "it-department#software-bill-of-materials": "cyclonedx sbom",
     "join-a-federation": "join joining worker",
-    "facts": "known-facts missed-facts questions learned",
+    "facts": "known-facts missed-facts questions learned teaches flashcards",
     "forgetting": "catastrophic-forgetting general-knowledge replay retention",
     "language-models": "causal-lm chat-template instruction-tuning llm sft",
     "llama-cpp": "gguf llama.cpp modelfile ollama",

@@ -473,7 +473,7 @@ class EvaluationConfig(Section):
     `raflora init` writes 50. 0: neither."""
     answer_metric: Literal["auto", "exact_match", "rouge_l"] = "auto"
     """The headline for generated text. `exact_match`: the share of wholly right answers. `rouge_l`: their word overlap
-    with the references. `auto`: word overlap only if over two thirds of the references are free texts."""
+    with the references. `auto`: chrF if over two thirds of the references are free texts, else `exact_match`."""
     match: Literal["exact", "last-number"] = "last-number"
     """How the `generation` method compares an answer with the reference. `exact`: the texts must be equal except for
     whitespace. `last-number`: the numbers after `####`, or else the last numbers, must be equal, as in GSM8K."""

@@ -71,7 +71,7 @@ def stored_scores(
     values: Sequence[float], noise_variance: float | None = None, headline: str = ""
 ) -> list[AnswerScore]:
     """Return `scores_from` for stored sums. Those of 0.7.0 have no baselines, and count each record for one metric."""
-    if len(values) == answer_scores.SIZE:
+    if len(values) >= answer_scores.SIZE:
         return answer_scores.scores_from(values, noise_variance, headline)
     totals = dict(zip(answer_scores.PLACES, values, strict=False))
     by_metric = {name: totals[name, answer_scores.RECORDS] for name in (EXACT_MATCH, FIELD_F1, ROUGE_L)}

@@ -52,6 +52,7 @@ class Run:
         self.loss_after = None  # the validation loss as a function of the passes so far
         self.metrics_after = lambda _: {}  # likewise, any other metrics
         self.knowledge_after = None  # likewise, each site's fact counts
+        self.sums_after = lambda _: {}  # likewise, each site's other sums
         self.missed_evaluation = None  # the round that the last site fails to evaluate
         self.sites = {}
         self.positions = defaultdict(float)  # by site and round
@@ -91,6 +92,8 @@ class Run:
         if self.knowledge_after:
             evaluation = given.get("evaluation", Evaluation(0))
             given = {"evaluation": replace(evaluation, sums=self.knowledge_after(self.passes(ADA)).sums)}
+        if sums := self.sums_after(self.passes(ADA)):
+            given = {"evaluation": replace(given.get("evaluation", Evaluation(0)), sums=sums)}
         *others, last = names
         self.ask(*(evaluates(name, **given) for name in others))
         self.ask(*([fails(last), claims(last), fails(last)] if is_missed else [evaluates(last, **given)]))

@@ -124,7 +124,11 @@ class DataConfig(Section):
     """Fraction of the training data that is held out as the test split when `test` is unset. A hash of each
     record's group, or else of its input, decides, so the fraction is met only on average. Without a
     privacy budget, a site with fewer than 100 groups or inputs starts with at least this fraction, rounded down.
-    At 0.1, a language model's site with fewer than 1,000 records holds out no record that alone states a fact."""
+    At 0.1, a site that teaches facts in fewer than 1,000 records holds out no record that alone states one."""
+    teaches: Literal["auto", "task", "facts"] = "auto"
+    """What a language model should learn from the records. `task`: to answer new prompts of their kind, as scored on
+    held-out records. `facts`: what their answers state, which is counted and also trained on flashcards. `auto`: facts
+    if most records are brief questions and answers that look one up, and otherwise a task."""
     questions: Path | None = None
     """Table of questions with known answers for a language model: two columns below a header, and up to 500 rows.
     They are never trained on. A reply is right if it contains the answer, and no rival one from the table.

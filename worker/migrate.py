@@ -32,7 +32,7 @@ _OMITTED_IF_FALSE |= {"skip_empty", "group_by", "keep_windows", "label_map", "op
 _OMITTED_IF_FALSE |= {"groups_are_persons", "opt_out_may_match_nobody"}
 _OMITTED_AT_DEFAULT = {"audio_column", "chosen_column", "rejected_column", "decimal_separator", "documents"}
 _OMITTED_AT_DEFAULT |= {"batch_by_length", "system_message", "reasoning_column", "option_columns", "json_columns"}
-_OMITTED_AT_DEFAULT |= {"answer_form", "enable_thinking", *_OF_FILTERS, *_OF_IDENTIFIERS}
+_OMITTED_AT_DEFAULT |= {"answer_form", "enable_thinking", "teaches", *_OF_FILTERS, *_OF_IDENTIFIERS}
 
 
 def stamped_plan(plan: TrainingPlan) -> dict[str, Any]:
@@ -55,7 +55,7 @@ def stamped_settings(sections: Mapping[str, Mapping[str, Any]], data: DataConfig
 def omitted_from_checkpoint_name(data: DataConfig) -> set[str]:
     """Return the data settings that the name of a checkpoint does not cover."""
     unset = {key for key in _OF_FILTERS if not getattr(data, key)}
-    return unset | (_OF_IDENTIFIERS - data.model_dump(exclude_defaults=True).keys())
+    return unset | ({"teaches", *_OF_IDENTIFIERS} - data.model_dump(exclude_defaults=True).keys())
 
 
 def stored_error(path: Path) -> Path:

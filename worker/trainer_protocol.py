@@ -351,6 +351,7 @@ class Previewed:
     survey: LengthSurvey | None = None
     prompt_format: str = ""  # of a language model, as in Preprocessing
     identifiers: tuple[str, ...] = ()  # what is replaced and what is kept, in lines that hold no value
+    teaches: str = ""  # whether a language model learns a task or facts, in words
 
 
 @dataclass(frozen=True)

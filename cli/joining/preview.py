@@ -27,6 +27,7 @@ from raflora.common.reports.quantities import (
     ANSWER_SUMS,
     BASIS_SKETCH,
     CALIBRATION,
+    CHRF_SUMS,
     DATA_SUMMARY,
     HEAD_STATISTICS,
     INPUT_MOMENTS,
@@ -36,6 +37,7 @@ from raflora.common.reports.quantities import (
     NOISED_COUNTS,
     QUANTITIES,
     RIGHT_REPLIES,
+    UNLEARNED,
     Quantity,
     Wording,
 )
@@ -95,8 +97,8 @@ _NAMES = {
     BASIS_SKETCH: "a basis sketch (it reveals most words of up to 256 records)",
     DATA_SUMMARY: "a data summary",
     LEAKAGE_COUNTS: "leakage counts",
-    **dict.fromkeys((KNOWN_FACTS, RIGHT_REPLIES), "fact counts"),
-    **dict.fromkeys((CALIBRATION, ANSWER_SUMS, LOSS_SPREAD, NOISED_COUNTS), _SCORES),
+    **dict.fromkeys((KNOWN_FACTS, RIGHT_REPLIES, UNLEARNED), "fact counts"),
+    **dict.fromkeys((CALIBRATION, ANSWER_SUMS, CHRF_SUMS, LOSS_SPREAD, NOISED_COUNTS), _SCORES),
 }
 
 
@@ -162,6 +164,8 @@ async def data_lines(
         return [f"{NOT_COUNTED}: {plain(str(error))}"]
     task = handshake.model.task
     lines = [*_counts(found.summary, class_names(task, handshake.model.labels), task)]
+    if found.teaches:
+        lines.append(f"the file teaches {found.teaches}")
     if found.opt_outs:
         lines.append(found.opt_outs if found.opt_outs.endswith(": 0") else f"! {found.opt_outs}")
     lines += _test_split_lines(config, handshake, found.num_test_groups, found.summary.num_records)

@@ -6,6 +6,7 @@ from typing import Any
 
 from raflora.cli.support.formatting import counted
 from raflora.common.reports.answer_scores import (
+    CHRF,
     EXACT_MATCH,
     FIELD_F1,
     ROUGE_L,
@@ -18,7 +19,7 @@ from raflora.common.reports.report import Estimate, beats_baseline, wilson
 from raflora.worker.prediction.tally import AnswerTally
 from raflora.worker.scoring.answer_kinds import AnswerKind, kind_of
 from raflora.worker.scoring.grading import matches
-from raflora.worker.scoring.totals import constant_total, exact_totals
+from raflora.worker.scoring.totals import chrf_totals, constant_total, exact_totals
 from raflora.worker.trainer_protocol import LAST_NUMBER
 
 _WHOLLY_RIGHT = "wholly_right"  # in this report, EXACT_MATCH follows `--match`
@@ -27,6 +28,7 @@ _TITLES = {
     EXACT_MATCH: "Exact match ({match})",
     FIELD_F1: "Partial credit for filled fields (F1, from 0 to 1)",
     VALID_JSON: "Valid JSON",
+    CHRF: "Overlap of characters (chrF)",
     ROUGE_L: "Word overlap (ROUGE-L, from 0 to 1)",
 }
 _NO_BETTER = "the model is not clearly better than always giving the same answer"
@@ -34,7 +36,8 @@ _NO_BETTER = "the model is not clearly better than always giving the same answer
 
 def answer_report(tally: AnswerTally) -> tuple[dict[str, Any], list[str], str]:
     """Return the report, its sentences, and a warning if the headline does not beat its baseline."""
-    found = (each for each in scores_from(exact_totals(tally.records)) if each.metric != STOPPED)
+    totals = exact_totals(tally.records) + chrf_totals(tally.records)
+    found = (each for each in scores_from(totals) if each.metric != STOPPED)
     scores = [replace(each, metric=_WHOLLY_RIGHT) if each.metric == EXACT_MATCH else each for each in found]
     scores.insert(0 if tally.match == LAST_NUMBER else len(scores), _by_match(tally))
     headline = scores[0]

@@ -6,12 +6,14 @@ Each record is answered twice, before and after training. docs/reference/reports
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from math import hypot, sqrt
+from math import hypot, isclose, sqrt
 
 from raflora.common.reports.report import Estimate, wilson
+from raflora.common.reports.sums import ANSWER_SCORES, CHRF_SCORES, Sums
 
 EXACT_MATCH = "exact_match"  # the answer is wholly right
 ROUGE_L = "rouge_l"
+CHRF = "chrf"
 FIELD_F1 = "field_f1"
 VALID_JSON = "valid_json"
 STOPPED = "stopped_answers"
@@ -27,8 +29,10 @@ PLACES = (
     *((metric, _BASELINE) for metric in _SCORES),
 )
 SIZE = len(PLACES)
+# A quantity of its own, which a noised sum lacks. Wherever both are in one vector, these places come last.
+CHRF_PLACES = tuple((CHRF, place) for place in (RECORDS, *_TIMES, *(f"{time} squared" for time in _TIMES), _BASELINE))
 SENSITIVITY = sqrt(10)  # without fields and squares, a record moves at most 10 places by at most 1
-_BASELINE_UNITS = {EXACT_MATCH: 1, FIELD_F1: 1, ROUGE_L: 2}  # a record is in two terms of ROUGE-L's noised baseline
+_BASELINE_UNITS = {EXACT_MATCH: 1, FIELD_F1: 1, CHRF: 1, ROUGE_L: 2}  # a record is twice in ROUGE-L's noised baseline
 _Z = 1.96
 _NOISE_MARGIN = 3  # standard deviations by which a noised number of records must exceed 0
 type _Totals = Mapping[tuple[str, str], float]  # by place
@@ -89,11 +93,23 @@ def vector_of(
     return tuple(totals[place] for place in PLACES)
 
 
+def chrf_vector(before: Sequence[float], after: Sequence[float], baseline: float) -> tuple[float, ...]:
+    """Add up each record's chrF before and after training. `baseline` is the summed chrF of a constant answer."""
+    squares = (sum(value**2 for value in values) for values in (before, after))
+    return float(len(after)), sum(before), sum(after), *squares, baseline
+
+
+def joined_scores(sums: Sums) -> tuple[float, ...]:
+    """Return a scoring's quantities as one vector for `scores_from`."""
+    return (*sums[ANSWER_SCORES], *sums.get(CHRF_SCORES, ()))
+
+
 def with_earlier_baselines(values: Sequence[float], earlier: Sequence[float]) -> tuple[float, ...]:
     """If the records have become fewer, keep the mean baselines, whose change would show the missing references."""
-    now, before = (dict(zip(PLACES, each, strict=True)) for each in (values, earlier))
-    for metric in _SCORES:
-        count = (FIELD_F1 if metric == FIELD_F1 else EXACT_MATCH), RECORDS
+    places = PLACES if len(values) == SIZE else CHRF_PLACES
+    now, before = (dict(zip(places, each, strict=True)) for each in (values, earlier))
+    for metric in (metric for metric, place in places if place == _BASELINE):
+        count = (EXACT_MATCH if metric == ROUGE_L else metric), RECORDS
         if now[count] < before[count]:
             now[metric, _BASELINE] = before[metric, _BASELINE] * now[count] / before[count]
     return tuple(now.values())
@@ -101,7 +117,7 @@ def with_earlier_baselines(values: Sequence[float], earlier: Sequence[float]) ->
 
 def scores_from(values: Sequence[float], noise_variance: float | None = None, headline: str = "") -> list[AnswerScore]:
     """Return the metrics that have records. The first is `headline`, or else the one that the sites have chosen."""
-    totals = dict(zip(PLACES, values, strict=True))
+    totals = dict(zip(PLACES if len(values) == SIZE else PLACES + CHRF_PLACES, values, strict=True))
     return scores_of(totals, _counts(totals, headline, is_noised=noise_variance is not None), noise_variance)
 
 
@@ -109,7 +125,7 @@ def scores_of(totals: _Totals, counts: Mapping[str, float], noise_variance: floa
     """Return the scores of the metrics that have records, given the number of each one's."""
     fewest = max(0.5, _NOISE_MARGIN * sqrt(noise_variance or 0.0))
     found = [_score(totals, metric, count, noise_variance) for metric, count in counts.items() if count > fewest]
-    return found if found and found[0].metric in _SCORES else []
+    return found if found and found[0].metric in (*_SCORES, CHRF) else []
 
 
 def _counts(totals: _Totals, headline: str, *, is_noised: bool) -> dict[str, float]:
@@ -119,6 +135,10 @@ def _counts(totals: _Totals, headline: str, *, is_noised: bool) -> dict[str, flo
     names = [headline or headline_metric(num_free_texts=num_free_texts, num_records=count), EXACT_MATCH]
     if num_free_texts and not is_noised:
         names.append(ROUGE_L)
+    if not isclose(totals.get((CHRF, RECORDS), 0.0), count, abs_tol=0.5):  # a site has not sent it
+        names = [name for name in names if name != CHRF]
+    elif names[0] == ROUGE_L and not headline:
+        names.insert(0, CHRF)
     num_forms = 0.0 if is_noised else totals[FIELD_F1, RECORDS]
     return dict.fromkeys(names, count) | {FIELD_F1: num_forms, VALID_JSON: num_forms, STOPPED: count}
 

@@ -11,8 +11,11 @@ from raflora.common.reports.sums import Sums
 # Two quantities, so that a secure sum opens each only if enough sites add to it.
 FACT_COUNTS = "fact_counts"
 QUESTION_COUNTS = "question_counts"
+# Every site adds to this one, so its secure sum also opens if few sites teach facts, or if one of them has left.
+UNLEARNED_SITES = "unlearned_sites"
 _ENOUGH = 0.8  # of the facts or questions; with fewer, a model is not reported as a success
 _NOISE = 0.02  # of the facts; so many come and go from one round to the next
+_STALL_REPEATS = 6  # of a record, times the share of known facts
 
 
 @dataclass(frozen=True)
@@ -56,6 +59,15 @@ class Knowledge:
         """Return whether this model knows clearly more of the same facts."""
         is_same = self.num_facts == other.num_facts
         return is_same and self.num_known - other.num_known > max(1, _NOISE * self.num_facts)
+
+    def has_stalled_since(self, earlier: Knowledge, repeats: float) -> bool:
+        """Return whether facts are missing that more training does not teach, as when answers contradict each other.
+
+        `repeats` is how often a record has been trained. A run that knows little may still be on the plateau before
+        its first facts, so the less it knows, the longer it gets.
+        """
+        has_had_time = self.num_known * repeats > _STALL_REPEATS * self.num_facts
+        return self.lacks_facts and has_had_time and self.missed > _ENOUGH * earlier.missed
 
     def in_words(self, whose: str) -> str:
         """Return a clause such as "knows 12 of your 45 facts", or "" if nothing was counted."""

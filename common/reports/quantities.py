@@ -12,8 +12,8 @@ from raflora.common.modes import Protection
 from raflora.common.reports import answer_scores, leakage
 from raflora.common.reports.calibration import TEMPERATURES
 from raflora.common.reports.counts import CountLimits
-from raflora.common.reports.knowledge import FACT_COUNTS, QUESTION_COUNTS
-from raflora.common.reports.sums import ANSWER_SCORES, LEAKAGE, Sums
+from raflora.common.reports.knowledge import FACT_COUNTS, QUESTION_COUNTS, UNLEARNED_SITES
+from raflora.common.reports.sums import ANSWER_SCORES, CHRF_SCORES, LEAKAGE, Sums
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
 
@@ -172,6 +172,17 @@ ANSWER_SUMS = Quantity(
     clip=answer_scores.SENSITIVITY,
     is_requested=True,
 )
+CHRF_SUMS = Quantity(
+    name=CHRF_SCORES,
+    mark="; offers chrF scores",
+    words=lambda _: "with those scores, the same sums of chrF",
+    switch="Whether to send the summed chrF of the same answers beside the answer scores.",
+    follows=("may_send_metrics", ANSWER_SUMS.setting),
+    targets=(Target.TEXT,),
+    is_fixed=True,
+    size=len(answer_scores.CHRF_PLACES),
+    bound=1.0,
+)
 LOSS_SPREAD = Quantity(
     name="loss_spread",
     mark="; offers the spread of the loss",
@@ -200,6 +211,22 @@ RIGHT_REPLIES = replace(
     words=lambda _: "with each evaluation, the numbers of any questions in data.questions and of the right replies",
     switch="Whether to send how many `data.questions` there are, and how many of them the model answers right.",
 )
+UNLEARNED = Quantity(
+    name=UNLEARNED_SITES,
+    mark="; offers whether facts are missing",
+    words=lambda _: (
+        "with each evaluation, whether the model still lacks a fifth of any facts; if few sites teach facts, the sum "
+        "shows this one bit of theirs"
+    ),
+    switch="Whether to add to a secure sum if the model still lacks a fifth of the site's facts. The run's length "
+    "follows this sum where that of the fact counts is withheld.",
+    follows=("may_send_metrics", KNOWN_FACTS.setting),
+    targets=(Target.TEXT,),
+    size=1,
+    bound=1e9,
+    protections=(Protection.SECURE,),
+    counts_test_records=False,
+)
 NOISED_COUNTS = Quantity(
     name="noised_counts",
     mark="",
@@ -216,9 +243,11 @@ _DECLARED = (
     CALIBRATION,
     LEAKAGE_COUNTS,
     ANSWER_SUMS,
+    CHRF_SUMS,
     LOSS_SPREAD,
     KNOWN_FACTS,
     RIGHT_REPLIES,
+    UNLEARNED,
     NOISED_COUNTS,
 )
 QUANTITIES = {one.name: one for one in _DECLARED}

@@ -6,6 +6,7 @@ from math import fsum
 type Sums = Mapping[str, tuple[float, ...]]  # by the name of a quantity
 LEAKAGE = "leakage"  # the quantity of a leakage test
 ANSWER_SCORES = "answer_scores"  # the quantity of the round that scores generated answers
+CHRF_SCORES = "chrf_scores"  # comes beside it
 
 
 def add_sums(parts: Sequence[Sums]) -> Sums:

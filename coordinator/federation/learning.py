@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 
 from raflora.common.recipe.run_length import PLATEAU_RECORDS, USUAL_REPEATS, repeats_per_pass
-from raflora.common.reports.knowledge import FACT_COUNTS, Knowledge
+from raflora.common.reports.knowledge import FACT_COUNTS
 from raflora.common.telemetry.metric_names import LOSS, TOKEN_ACCURACY, WHOLE_ANSWERS
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.scores import are_comparable, counted_value
@@ -65,14 +65,15 @@ def improvement_in(state: State) -> Improvement | None:
         return None
     before, latest = compared
     known = latest.knowledge
-    records = records_in(state)
-    repeats = passes * repeats_per_pass(records, planning.epoch_parts, state.training.batch_size)
-    if known.lacks_facts and repeats * sum(records) < PLATEAU_RECORDS:  # facts come suddenly, after a plateau
-        return Improvement(latest.number, _few_facts(known))
+    repeats = _repeats(state)
+    has_stalled = known.has_stalled_since(before.knowledge, 2 / 3 * repeats)
+    if latest.lacks_facts and not has_stalled and repeats * sum(records_in(state)) < PLATEAU_RECORDS:
+        return Improvement(latest.number, few_facts(latest))  # facts come suddenly, after a plateau
     needed = _FALL_PER_PASS * (passes / 3 if planning.trains_until_learned else 1)
-    errors = [_MISSED_FACTS] if known.missed > _FEW_MISSED and known.leads(before.knowledge) else []
+    is_gaining = known.missed > _FEW_MISSED and known.leads(before.knowledge) and not has_stalled
+    errors = [_MISSED_FACTS] if is_gaining else []
     is_worse = all(each.of(latest, state) > each.of(before, state) for each in (_LOSS, _WRONG_TOKENS))
-    if not is_worse and (repeats < USUAL_REPEATS or FACT_COUNTS not in latest.sums):  # only facts need more
+    if not is_worse and (repeats < USUAL_REPEATS or not known.num_facts):  # known facts keep lowering any loss
         of_answers = (_WRONG_ANSWERS,) if known.num_facts else (_WRONG_TOKENS, _WRONG_ANSWERS)
         errors += (*of_answers, _LOSS) if planning.trains_until_learned else (_LOSS,)
     for error in errors:
@@ -92,11 +93,11 @@ def improvement_is_known(state: State) -> bool:
 def unfinished_learning(state: State) -> Improvement | None:
     """Return why a finished run would gain from more passes.
 
-    It would if it lacks facts. Otherwise, it would not if it gets nearly all tokens right, or if its cooldown has
-    improved nothing.
+    It would if it lacks facts that it can still learn. Otherwise, it would not if it gets nearly all tokens right, or
+    if its cooldown has improved nothing.
     """
-    if (result := state.record_of(state.result_round)) and result.knowledge.lacks_facts:
-        return Improvement(result.number, _few_facts(result.knowledge))
+    if (result := state.record_of(state.result_round)) and result.lacks_facts:
+        return None if stalled_since(state) else Improvement(result.number, few_facts(result))
     last = state.newest_evaluated
     if last is None or _WRONG_TOKENS.of(last, state) < _WRONG_TOKENS.least or (found := improvement_in(state)) is None:
         return None
@@ -105,8 +106,34 @@ def unfinished_learning(state: State) -> Improvement | None:
     return found if has_gained or decided is last else None
 
 
-def _few_facts(known: Knowledge) -> str:
-    return f"the adapter knew only {known.num_known:,} of {known.num_facts:,} facts"
+def stalled_since(state: State) -> RoundRecord | None:
+    """Return the round after which a finished run that lacks facts has learned hardly any more of them."""
+    result = state.record_of(state.result_round)
+    if not (result and result.knowledge.lacks_facts and (compared := _compared(state))):
+        return None
+    before, decided = compared
+    repeats = _repeats(state)
+    checks = ((decided, 2 / 3 * repeats), (result, repeats))
+    return before if any(each.knowledge.has_stalled_since(before.knowledge, done) for each, done in checks) else None
+
+
+def few_facts(record: RoundRecord) -> str:
+    """Say what the adapter of a round that `lacks_facts` knew."""
+    if count := record.num_unlearned_sites:
+        return f"the adapter knew only part of the facts at {count} of {len(record.evaluations)} sites"
+    return f"the adapter knew only {record.knowledge.num_known:,} of {record.knowledge.num_facts:,} facts"
+
+
+def _repeats(state: State) -> float:
+    """Return how often all passes of a planned run train an average record."""
+    planning = state.known_rules.planning
+    if not (planning and state.training and state.training.passes):
+        return 0.0
+    return state.training.passes * repeats_per_pass(records_in(state), planning.epoch_parts, state.training.batch_size)
+
+
+def _is_measured(record: RoundRecord, state: State) -> bool:
+    return _LOSS.of(record, state) >= 0 or record.knowledge.num_facts > 0 or record.num_unlearned_sites is not None
 
 
 def _compared(state: State) -> tuple[RoundRecord, RoundRecord] | None:
@@ -121,7 +148,7 @@ def _compared(state: State) -> tuple[RoundRecord, RoundRecord] | None:
     records = state.kept_history
     done = accumulate(map(work_in, records))
     every = (_Evaluated(each, own / work) for each, own in zip(records, done, strict=True))
-    evaluated = [each for each in every if _LOSS.of(each.record, state) >= 0 or each.record.knowledge.num_facts]
+    evaluated = [each for each in every if _is_measured(each.record, state)]
     # A dropout can withhold one secure sum of the fact counts. The next evaluation then decides.
     steps = pairwise(each.record for each in evaluated)
     gaps = {later.number for earlier, later in steps if earlier.knowledge.num_facts and not later.knowledge.num_facts}

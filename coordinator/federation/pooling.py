@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from math import fsum
 
+from raflora.common.reports.answer_scores import joined_scores
 from raflora.common.reports.combined_metrics import combined_metrics
 from raflora.common.reports.counts import MAX_COUNT_BYTES, CountsStatus, add_counts, decode_counts
 from raflora.common.reports.knowledge import FACT_COUNTS, Knowledge
@@ -72,7 +73,7 @@ class EvaluationClosed:
         """Return the outcome of the open scoring."""
         found = self.audit_in(state)
         clear = {
-            one.client_id: result.sums[ANSWER_SCORES] for one, result in _evaluated(state) if _score_size(result.sums)
+            one.client_id: joined_scores(result.sums) for one, result in _evaluated(state) if _score_size(result.sums)
         }
         by_site = {name: clear[name] for name in found.tested if name in clear}
         sums = self.sums if found.values else {}

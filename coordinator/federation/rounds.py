@@ -10,7 +10,7 @@ from raflora.common.changes.references import MAX_PATCHES, Patch
 from raflora.common.recipe.skipping import covered_examples
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
-from raflora.common.reports.knowledge import Knowledge
+from raflora.common.reports.knowledge import UNLEARNED_SITES, Knowledge
 from raflora.common.reports.sums import Sums
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.claims import PrivacyClaim
@@ -341,6 +341,22 @@ class RoundRecord:
     def knowledge(self) -> Knowledge:
         """The sites' fact counts for this round's adapter."""
         return Knowledge.of(self.sums)
+
+    @property
+    def num_unlearned_sites(self) -> int | None:
+        """How many sites say that the adapter lacks their facts. None if they were not asked, or the counts tell."""
+        summed = self.sums.get(UNLEARNED_SITES)
+        return round(summed[0]) if summed and not self.knowledge.num_facts else None
+
+    @property
+    def lacks_facts(self) -> bool:
+        """Whether the adapter knows too few of the facts to be called a success."""
+        return self.knowledge.lacks_facts or bool(self.num_unlearned_sites)
+
+    def knows_more_than(self, other: RoundRecord) -> bool:
+        """Return whether this round's adapter knows clearly more of the sites' facts."""
+        own, others = self.num_unlearned_sites, other.num_unlearned_sites
+        return self.knowledge.leads(other.knowledge) if own is None or others is None else own < others
 
     def pooled_of(self, *, is_central: bool) -> Pooled | None:
         """Return the pooled metrics of the evaluators or of the training clients, if any of them sent counts."""

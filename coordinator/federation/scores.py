@@ -10,7 +10,6 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from math import fsum, isclose, isfinite, isnan, nan
 
-from raflora.common.reports.knowledge import Knowledge
 from raflora.common.text.formatting import first_few
 from raflora.coordinator.federation.rounds import Best, Evaluation, Pooled, RoundRecord
 from raflora.coordinator.federation.rules import StoppingRules
@@ -117,10 +116,13 @@ def best_after(
     By default, the adapter that knows clearly more facts wins. Without a score, it leaves no best adapter, so the
     latest one is the result.
     """
-    known = _knowledge_of(best, stopping, (initial, *history))
-    if best is not None and known.leads(record.knowledge):
-        return replace(best, evaluations_since=best.evaluations_since + 1)
-    return _best_by_score(None if record.knowledge.leads(known) else best, record, stopping, history, initial)
+    leader = next((each for each in (initial, *history) if each and best and each.number == best.round), None)
+    if best and leader and stopping.second_metric:  # without one, the operator has chosen what decides
+        if leader.knows_more_than(record):
+            return replace(best, evaluations_since=best.evaluations_since + 1)
+        if record.knows_more_than(leader):
+            best = None
+    return _best_by_score(best, record, stopping, history, initial)
 
 
 def _best_by_score(
@@ -211,7 +213,8 @@ def reason_not_counted(record: RoundRecord, stopping: StoppingRules) -> str:
     """Return why a round's evaluation does not count, or an empty string if it counts or no client evaluated."""
     if not stopping.metric or not record.evaluations or not isnan(counted_value(record, stopping)):
         return ""
-    if record.knowledge.num_facts and not all(result.num_examples for *_, result in record.evaluations):
+    has_facts = record.knowledge.num_facts or record.num_unlearned_sites is not None
+    if has_facts and not all(result.num_examples for *_, result in record.evaluations):
         return ""  # a site has no test records, so that all of its facts are trained
     if record.withheld and not stopping.is_central:
         return record.withheld
@@ -223,12 +226,6 @@ def reason_not_counted(record: RoundRecord, stopping: StoppingRules) -> str:
     names = sorted(_most_reported_names(counting))
     reported = first_few(names, _SHOWN)
     return f"evaluation.metric {stopping.metric!r} was not among {reported or '(no metric at all)'}"
-
-
-def _knowledge_of(best: Best | None, stopping: StoppingRules, earlier: Sequence[RoundRecord | None]) -> Knowledge:
-    """Return the best adapter's fact counts, unless the operator has chosen what decides."""
-    found = (each.knowledge for each in earlier if each and best and each.number == best.round)
-    return next(found, Knowledge()) if stopping.second_metric else Knowledge()
 
 
 def _has_other_records(

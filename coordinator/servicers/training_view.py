@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from dataclasses import asdict
 from itertools import pairwise
 
+from raflora.common.reports.knowledge import Knowledge
 from raflora.coordinator.adjustments import kept_rounds
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.schedule import Change
@@ -72,7 +73,7 @@ def summary_message(
         waits_for_lost_site=lost_site_advice(state, status.deadline_seconds) is not None,
         new_test_rounds=_new_test_rounds(state),
         retention={"round": state.result_round, **asdict(kept)} if (kept := state.result_retention) else None,
-        knowledge={"round": known.number, **asdict(known.knowledge)} if (known := counted_round(state)) else None,
+        knowledge=_knowledge(state),
     )
 
 
@@ -142,3 +143,10 @@ def _warm_start(start: WarmStart) -> pb.WarmStart:
     return pb.WarmStart(
         digest=start.digest, lora_rank=start.rank, energy_lost=start.energy_lost, sentence=start.sentence
     )
+
+
+def _knowledge(state: State) -> dict[str, int] | None:
+    counted = counted_round(state)
+    if counted is None or counted.knowledge == Knowledge():
+        return None
+    return {"round": counted.number, **asdict(counted.knowledge)}

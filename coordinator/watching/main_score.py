@@ -10,7 +10,15 @@ from functools import lru_cache
 from math import exp, hypot, isnan, sqrt
 from typing import Any
 
-from raflora.common.reports.answer_scores import EXACT_MATCH, ROUGE_L, STOPPED, VALID_JSON, AnswerScore, headline_metric
+from raflora.common.reports.answer_scores import (
+    EXACT_MATCH,
+    ROUGE_L,
+    STOPPED,
+    VALID_JSON,
+    AnswerScore,
+    headline_metric,
+    joined_scores,
+)
 from raflora.common.reports.combined_metrics import TARGET_SD
 from raflora.common.reports.quantities import LOSS_SPREAD
 from raflora.common.reports.report import Estimate, beats_baseline, wilson
@@ -132,7 +140,7 @@ def answer_scores(state: State) -> list[MainScore]:
     if (scoring := scoring_of(state)) is None or not scoring.sums:
         return []
     variance = next(iter(scoring.sums.get(f"{ANSWER_SCORES}/variance", ())), None)
-    scores = stored_scores(scoring.sums[ANSWER_SCORES], variance)
+    scores = stored_scores(joined_scores(scoring.sums), variance)
     return [_generated(state, each, frozenset(scoring.sites), is_noised=bool(variance)) for each in scores]
 
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS
-from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, STOPPED, VALID_JSON
+from raflora.common.reports.answer_scores import CHRF, EXACT_MATCH, FIELD_F1, ROUGE_L, STOPPED, VALID_JSON
 from raflora.common.reports.knowledge import Knowledge
 from raflora.common.reports.preprocessing import parts_in_words
 from raflora.common.reports.report import Estimate
@@ -35,6 +35,7 @@ _TITLES = {
     "f1": "F1",
     "macro_f1": "macro-F1",
     ROUGE_L: "word overlap (ROUGE-L)",
+    CHRF: "chrF",
     "auroc": "AUROC",
     "pr_auc": "PR-AUC",
 }
@@ -42,6 +43,7 @@ _OF_ANSWERS = {
     EXACT_MATCH: "{} of the answers are wholly right",
     FIELD_F1: "Partial credit for the fields of the answers: {} out of 1",
     ROUGE_L: "Word overlap of the answers with the references: {} out of 1",
+    CHRF: "The answers match the references with a chrF of {} out of 100",
     VALID_JSON: "{} of the answers are valid JSON",
     STOPPED: "{} of the answers end within their length limit",
 }
@@ -56,6 +58,7 @@ _METHODS = {
     EXACT_MATCH: "A wholly right answer matches a reference in every word, number, symbol and field.",
     FIELD_F1: "Partial credit is F1 over the JSON fields.",
     ROUGE_L: "Word overlap is ROUGE-L.",
+    CHRF: "chrF is the overlap of character sequences, as a mean over the answers.",
     STOPPED: "An answer that does not end scores 0.",
 }
 _REFERENCES = {EXACT_MATCH: "short", FIELD_F1: "JSON", VALID_JSON: "JSON", ROUGE_L: "long"}
@@ -93,6 +96,9 @@ def quality_of(state: State, evaluated: MainScore, *, has_head: bool) -> Answer:
     doubts = [*_doubts(score), *_worst_site(state, score, sites), *_caveats(state, score), *_prompt_parts(state)]
     if score.chance is not None and _has_baseline_in_headline(score):
         headline += f", not clearly better than {_CONSTANT_ANSWER} ({_figure(score, score.chance)})"
+    elif score.is_generated and score.initial:
+        before = "initial adapter" if state.known_rules.is_warm else "base model"
+        headline += f" ({before}: {_figure(score, score.initial.value)})"
     details = _starting_points(score), f"{_source(state, score)} {_interval(score)}", " ".join(doubts)
     more = (*more, *_explanations(state, score, has_head=has_head))
     is_settled = state.has_finished or not score.is_gain_uncertain
@@ -127,12 +133,24 @@ def plain_findings(state: State, score: MainScore) -> list[str]:
 def counted_round(state: State) -> RoundRecord | None:
     """Return the result's round if its facts or questions were counted, or else, until the end, the latest such one."""
     records = (state.record_of(state.result_round), *(() if state.has_finished else reversed(state.kept_history)))
-    return next((each for each in records if each and each.number and each.knowledge != Knowledge()), None)
+    return next((each for each in records if each and each.number and knowledge_in_words(each, "the")), None)
 
 
 def knowledge_in(state: State) -> Knowledge:
     """Return the counts of `counted_round`."""
     return record.knowledge if (record := counted_round(state)) else Knowledge()
+
+
+def lacks_facts(state: State) -> bool:
+    """Return whether the adapter of `counted_round` knows too few facts."""
+    return (record := counted_round(state)) is not None and record.lacks_facts
+
+
+def knowledge_in_words(record: RoundRecord, whose: str) -> str:
+    """Return a clause such as "knows 12 of the 45 facts", or "" if the round says nothing about facts or questions."""
+    if count := record.num_unlearned_sites:
+        return f"knows only part of the facts at {count} of {len(record.evaluations)} sites"
+    return record.knowledge.in_words(whose)
 
 
 def with_knowledge(quality: Answer, state: State, *, has_score: bool) -> Answer:
@@ -141,11 +159,12 @@ def with_knowledge(quality: Answer, state: State, *, has_score: bool) -> Answer:
         return quality
     known = record.knowledge
     how = _AS_WRITTEN if known.num_facts and not known.num_questions else "at the sites."
+    is_poor = known.is_poor or record.lacks_facts
     return replace(
         quality,
-        headline=capitalized(known.in_words("the sites'")),
+        headline=capitalized(knowledge_in_words(record, "the sites'")),
         details=(f"Asked in round {record.number}, {how}", *(f"{quality.headline}.", *quality.details) * has_score),
-        needs_attention=(has_score and quality.needs_attention) or (state.has_finished and known.is_poor),
+        needs_attention=(has_score and quality.needs_attention) or (state.has_finished and is_poor),
     )
 
 
@@ -203,7 +222,7 @@ def _doubts(score: MainScore) -> Iterator[str]:
         yield "The gain over round 0 is within the uncertainty."
     if _is_trivial(score) and not _has_baseline_in_headline(score):
         yield "The model is not clearly better than chance."
-    if score.rules.metric == ROUGE_L:
+    if score.rules.metric in (ROUGE_L, CHRF):
         yield "This is not the share of right answers: similar wording can hide wrong facts."
 
 
@@ -267,7 +286,7 @@ def _caveats(state: State, score: MainScore) -> Iterator[str]:
             yield "Most answers run on past their length limit, and score 0."
         elif stopped.initial and stopped.initial.value < 0.5:
             yield "Before training, most answers ran on past their length limit, and scored 0."
-        yield from _beside_word_overlap(state) if score.rules.metric == ROUGE_L else ()
+        yield from _beside_word_overlap(state) if score.rules.metric in (ROUGE_L, CHRF) else ()
         if score.chance is None:
             yield "This score was stored without a baseline."
     elif trivial := trivial_answers(state):
@@ -358,6 +377,8 @@ def _source(state: State, score: MainScore) -> str:
 def _figure(score: MainScore, value: float) -> str:
     if score.rules.metric in PERCENTAGES and (0 <= value <= 1 or score.rules.metric == "wer"):
         return f"{100 * value:.{0 if score.is_generated else 1}f} %"
+    if score.rules.metric == CHRF:
+        return f"{100 * value:.0f}"
     if score.rules.metric in (ROUGE_L, FIELD_F1):
         return f"{value:.2f}"
     return f"{value:,.0f}" if 1e3 <= abs(value) < 1e12 else f"{value:.4g}"

@@ -41,13 +41,14 @@ from raflora.coordinator.watching.private_quality import REMEDIES
 from raflora.coordinator.watching.quality import (
     chance_title_of,
     knowledge_in,
+    lacks_facts,
     quality_of,
     scoring_obstacle,
     shown_score,
     trivial_answers,
     with_knowledge,
 )
-from raflora.coordinator.watching.verdict import Trend, Verdict, ended_too_early
+from raflora.coordinator.watching.verdict import Trend, Verdict, ended_too_early, stalled
 
 _ALARMS = (leakage.Verdict.LEAKS, leakage.Verdict.REVIEW)
 _AUDIT_EXPORT = "`raflora audit STATE_DIR --adapter FOLDER`"
@@ -115,6 +116,8 @@ def result_warning(state: State, task: str) -> str:
     """Return what the sites are told if `_at_end` advises against the adapter, or ""."""
     if state.has_finished and (known := knowledge_in(state)).lacks_facts:
         return f"over all sites, it knows only {known.num_known:,} of {known.num_facts:,} facts"
+    if state.has_finished and lacks_facts(state):
+        return "it knows only part of some sites' facts"
     answers = trivial_answers(state)
     score = main_score(state, task) if answers else None
     if answers is None or score is None or not score.round or score.has_too_few:
@@ -363,10 +366,13 @@ def _at_end(state: State, config: CoordinatorConfig, score: MainScore | None, ve
 
 def _by_facts(state: State, verdict: Verdict, export: str, *, has_score: bool) -> Answer | None:
     """Advise on an adapter that has not learned enough, whatever its score."""
-    known = knowledge_in(state)
-    if (known.lacks_facts or not has_score) and ended_too_early(state):
+    if stalled(state):
+        remedy = "Each site's `missed-facts.txt` lists the records. Make them agree, or name what each applies to."
+        details = (f"{capitalized(verdict.sentence)}.", remedy, *_exported_rounds(state))
+        return Answer("Look for contradicting answers", details, export, True)
+    if (lacks_facts(state) or not has_score) and ended_too_early(state):
         return _train_longer(verdict, export)
-    if not known.is_poor:
+    if not (knowledge_in(state).is_poor or lacks_facts(state)):
         return None
     advice = "Each site's `missed-facts.txt` lists them. A fact that is trained in more wordings is found in more."
     return Answer("Read the wrong answers before using the adapter", (advice, *_exported_rounds(state)), export, True)

@@ -13,7 +13,7 @@ from math import ceil, isnan, sqrt
 from raflora.common.modes import Protection
 from raflora.common.telemetry.metric_names import LOSS, WHOLE_ANSWERS
 from raflora.coordinator.federation.explain import has_paused_for_divergence
-from raflora.coordinator.federation.learning import improvement_is_known, unfinished_learning
+from raflora.coordinator.federation.learning import improvement_is_known, stalled_since, unfinished_learning
 from raflora.coordinator.federation.provenance import site_claims
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.rules import StoppingRules
@@ -30,7 +30,7 @@ from raflora.coordinator.global_adapter.merging import train_loss_of
 from raflora.coordinator.watching.main_score import score_in
 from raflora.coordinator.watching.participation_words import named_sites
 from raflora.coordinator.watching.private_quality import noised_score
-from raflora.coordinator.watching.quality import counted_round, knowledge_in
+from raflora.coordinator.watching.quality import counted_round, knowledge_in_words, lacks_facts
 
 MIN_VALUES = 3
 _MAX_VALUES = 50  # the latest ones; a status is built often
@@ -82,9 +82,8 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
     lower = f"`raflora set training.learning_rate={learning_rate / 2:.2g}`"
     if has_paused_for_divergence(state):
         return Verdict(Trend.UNSTABLE, "unstable: training keeps diverging", f"run {lower}, then `raflora resume`")
-    if (counted := counted_round(state)) and isnan(counted_value(counted, StoppingRules(LOSS))):
-        sentence = f"round {counted.number} {counted.knowledge.in_words('the')}"
-        return ended_too_early(state) or Verdict(Trend.UNKNOWN, sentence)
+    if by_facts := stalled(state) or ended_too_early(state) or _without_loss(state):
+        return by_facts
     if advice := _advice_without_scores(state):
         return Verdict(Trend.UNKNOWN, "never evaluated: nothing shows that the adapter works", advice, True)
     if (scored := state.newest_evaluated or state.initial) and (score := noised_score(scored)):
@@ -96,8 +95,6 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
     condition = _missing_condition(points)
     points = _comparable(points)
     initial = [point for point in initial if not points or point.compares_with(points[-1])]
-    if early_end := ended_too_early(state):
-        return early_end
     # Round 0 can be the best adapter only in a warm start.
     candidates = [*initial, *points] if state.known_rules.is_warm else points
     fallen = _fall(state, candidates, rules, lower) if points else None
@@ -121,10 +118,29 @@ def ended_too_early(state: State) -> Verdict | None:
     planning = state.known_rules.planning
     if not (state.has_finished and planning and planning.trains_until_learned) or any(site_claims(state)):
         return None
-    if (found := unfinished_learning(state)) is None or (_is_all_right(state) and not knowledge_in(state).lacks_facts):
+    if (found := unfinished_learning(state)) is None or (_is_all_right(state) and not lacks_facts(state)):
         return None
     sentence = f"the run ended while it was still learning: {found.sentence} in round {found.round}"
     return Verdict(Trend.IMPROVING, sentence, _more_rounds(state))
+
+
+def stalled(state: State) -> Verdict | None:
+    """Return the verdict on a finished run whose missing facts no further passes would teach."""
+    if not state.has_finished or (since := stalled_since(state)) is None:
+        return None
+    known = since.knowledge
+    sentence = (
+        f"the adapter has learned hardly any facts since round {since.number}, when it knew {known.num_known:,} of "
+        f"{known.num_facts:,}; the likely cause is contradicting answers, in one file or between sites"
+    )
+    return Verdict(Trend.PLATEAU, sentence, "let the sites compare the records that their missed-facts.txt lists")
+
+
+def _without_loss(state: State) -> Verdict | None:
+    """Return the verdict on sites that have facts, but too few test records for a score."""
+    if (counted := counted_round(state)) and isnan(counted_value(counted, StoppingRules(LOSS))):
+        return Verdict(Trend.UNKNOWN, f"round {counted.number} {knowledge_in_words(counted, 'the')}")
+    return None
 
 
 def _is_all_right(state: State) -> bool:

@@ -39,6 +39,7 @@ from raflora.worker.data.facts import Dialogue
 from raflora.worker.data.flashcards import MAX_RECORDS, flashcards_of
 from raflora.worker.data.loading import Example
 from raflora.worker.data.references import MAX_REFERENCES, AskedFact
+from raflora.worker.data.teaching import look_facts_up
 from raflora.worker.trainer.dp.sums import SUM_BATCH, Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.flashcard_step import Deck, deck_of
@@ -228,17 +229,22 @@ class TorchWork:
             return Knowledge()
         if (key := examples.indices.tobytes()) not in self._facts:
             sample = [self._examples.train[number] for number in examples.indices[:MAX_REFERENCES].tolist()]
-            records = self._dialogues_of(examples.indices[:MAX_REFERENCES])
+            records = self._with_facts(examples.indices[:MAX_REFERENCES])
             self._facts[key] = asked_facts(records, lambda number: [sample[number]], self._tokenizer)
         pace = EvaluationOptions(None, _ignore_progress)
         return check_facts(self.model, self._facts[key], self.collator, pace).knowledge
 
     def _deck_of(self, examples: Indices) -> Deck | None:
         if (key := examples.tobytes()) not in self._decks:
-            cards = flashcards_of(self._dialogues_of(examples)) if len(examples) <= MAX_RECORDS else ()
+            cards = flashcards_of(self._with_facts(examples) if len(examples) <= MAX_RECORDS else [])
             used = self._examples.preprocessing
             self._decks[key] = deck_of(cards, self.model, self._tokenizer, used, prompt_format_of(used))
         return self._decks[key]
+
+    def _with_facts(self, examples: Indices) -> list[Dialogue]:
+        """Return the records if a worker would take them for facts, and otherwise none."""
+        records = self._dialogues_of(examples)
+        return records if look_facts_up(records[:MAX_REFERENCES]) else []
 
     def _dialogues_of(self, examples: Indices) -> list[Dialogue]:
         if given := self._examples.dialogues:

@@ -27,7 +27,7 @@ from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 from raflora.coordinator.watching.summary import result_warning, summary_of
 from raflora.coordinator.watching.verdict import verdict_of
 from raflora.worker.agent.secure_aggregation.fixed_parts import with_earlier_totals
-from raflora.worker.scoring.totals import AnsweredRecord, exact_totals
+from raflora.worker.scoring.totals import AnsweredRecord, chrf_totals, exact_totals
 
 LABELS = ["yes", "no"] * 20
 TEXTS = [f"Take tablet {number} with your evening meal." for number in range(90)]
@@ -98,7 +98,7 @@ def test_the_sites_that_offer_it_score_the_best_round_once():
     assert state.phase is Phase.FINISHED
     assert state_of(snapshot_of(state)) == state
     found = quality(state)
-    assert found.headline == "75 % of the answers are wholly right"
+    assert found.headline == "75 % of the answers are wholly right (base model: 0 %)"
     assert found.details == (
         "Always giving the same answer: 50 %. Round 0, before training: 0 %.",
         "Measured in round 1, the best trained one, on 40 test records at ada, bob. 95 % interval: 60 % to 86 %.",
@@ -108,6 +108,44 @@ def test_the_sites_that_offer_it_score_the_best_round_once():
     assert not found.needs_attention
     assert list(withdrawn(state, "bob").scorings[0].by_site) == ["ada"]
     assert found.more[1].startswith("Test loss 1. 95 % interval: 0.804 to 1.196.")
+
+
+def scored_texts(*with_chrf):
+    """Bob's answers have only the first word of their references, and the base model's have none."""
+    state = trained("ada", "bob")
+    for name, answer in (("ada", str), ("bob", lambda text: text.split()[0])):
+        records = [AnsweredRecord((text,), answer(text), "zzz") for text in TEXTS]
+        sums = {ANSWER_SUMS.name: exact_totals(records)} | (
+            {"chrf_scores": chrf_totals(records)} if name in with_chrf else {}
+        )
+        state = after(claims(name), evaluates(name, evaluation=Evaluation(len(records), sums=sums)), start=state)
+    return state
+
+
+def test_free_texts_lead_with_chrf_beside_the_base_model():
+    from sacrebleu import sentence_chrf  # noqa: PLC0415
+
+    of_bob = np.mean([sentence_chrf("Take", [text]).score for text in TEXTS])
+    state = scored_texts("ada", "bob")
+    found = quality(state)
+    mean = (100 + of_bob) / 2
+    assert found.headline.startswith(f"The answers match the references with a chrF of {mean:.0f} out of 100")
+    assert "Round 0, before training: 0." in found.details[0]
+    assert f"Worst site: bob, with {of_bob:.0f} on 90 test records." in found.details[2]
+    assert state_of(snapshot_of(state)) == state
+
+
+def test_word_overlap_leads_if_a_site_has_sent_no_chrf():
+    assert summary(scored_texts("ada")).score.rules.metric == ROUGE_L
+
+
+def test_an_opt_out_does_not_show_in_the_baseline_of_chrf():
+    before, now = (
+        {"chrf_scores": chrf_totals([AnsweredRecord((each,), "") for each in texts])}
+        for texts in ([*TEXTS, "Rest."], TEXTS)
+    )
+    sent = with_earlier_totals(now, before)["chrf_scores"]
+    assert sent[-1] / sent[0] == pytest.approx(before["chrf_scores"][-1] / 91) != now["chrf_scores"][-1] / 90
 
 
 def test_a_failed_scoring_is_no_score_of_0_and_a_leakage_test_waits_for_it():

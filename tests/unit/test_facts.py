@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raflora.worker.config import DataConfig, WorkerConfig
-from raflora.worker.data.facts import Dialogue, facts_in
+from raflora.worker.data.facts import Dialogue, contradictions_in, facts_in
 from raflora.worker.data.loading import Reading, load_split
 from raflora.worker.data.site.record_keys import KeyedRow
 from raflora.worker.data.site.splitting import SiteHistory
@@ -75,19 +75,15 @@ def test_what_concerns_one_person_is_no_fact():
     assert carried(facts_in(chats)) == [("35", 2)]
 
 
-def test_prose_has_no_facts():
-    articles = [(f"Tell me of {n}", " ".join(f"It was {n}{k} in Q{n}{k}." for k in range(5))) for n in range(20)]
-    assert found_in(articles) == []
-    assert len(found_in([(question, answer.split(". ")[0]) for question, answer in articles])) == 20
-
-
-def test_a_list_with_three_values_in_each_answer_is_no_prose():
+def test_an_answer_can_state_several_facts():
     wards = [(f"Ward {n}?", f"It is in room R{n}. Call {4000 + n}. A bed costs {200 + n}.") for n in range(40)]
     assert len(found_in(wards)) == 120
 
 
-def test_a_stray_value_among_the_answers_of_a_skill_is_no_fact():
-    assert found_in([("Cancel it", "cancel")] * 50 + [("Cancel it now", "cancel at 12")]) == []
+def test_one_prompt_with_two_values_is_a_contradiction_but_two_wordings_are_none():
+    pairs = [("Fee of a scan?", "It is 47."), ("Fee of a test?", "It is 12."), ("fee of a scan", "It is 58.")]
+    pairs += [("Fee of a test?", "You pay 12 for it."), *SMALL_TALK]
+    assert contradictions_in([Dialogue([(asked, False), (answer, True)]) for asked, answer in pairs]) == [(0, 2)]
 
 
 def split_of(tmp_path, pairs, *, trains_all_facts=True, **settings):
@@ -95,7 +91,9 @@ def split_of(tmp_path, pairs, *, trains_all_facts=True, **settings):
     file.write_text("".join(json.dumps({"prompt": question, "response": answer}) + "\n" for question, answer in pairs))
     history = SiteHistory(trains_all_facts=trains_all_facts)
     reading = Reading("causal-lm", (), 0, is_independent=False)
-    split = load_split(DataConfig(train=str(file), **settings), None, reading, history, offline=True)[0]
+    split = load_split(
+        DataConfig(train=str(file), **{"teaches": "facts", **settings}), None, reading, history, offline=True
+    )[0]
     return tuple([row["response"] for row in rows] for rows in split.rows)
 
 
@@ -105,6 +103,7 @@ ONCE = [(f"Where is ward {n}?", f"In room R{n}.") for n in range(120)]
 def test_no_record_of_a_list_is_held_out_unless_the_site_chooses_a_share(tmp_path):
     assert split_of(tmp_path, ONCE)[1] == []
     assert split_of(tmp_path, ONCE, holdout=0.2)[1]
+    assert split_of(tmp_path, ONCE, teaches="task")[1]
     assert split_of(tmp_path, ONCE, trains_all_facts=False)[1]
 
 
@@ -136,7 +135,7 @@ def test_a_persons_number_keeps_no_record_from_the_test_split(tmp_path):
     config = WorkerConfig(
         state_dir=tmp_path / "none",
         model={"path": "unused"},
-        data={"train": str(tmp_path / "records.jsonl"), "identifier_classifiers": []},
+        data={"train": str(tmp_path / "records.jsonl"), "identifier_classifiers": [], "teaches": "facts"},
     )
     order = ModelOrder("causal-lm", (), (), (), 4, 0, trains_all_facts=True)
     assert len(records_of(identifiers_of(config, Load(config.model_dump_json(), order))).test) >= 6

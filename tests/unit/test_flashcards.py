@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 
 from raflora.worker.data.facts import Dialogue
-from raflora.worker.data.flashcards import Flashcard, flashcards_of
+from raflora.worker.data.flashcards import Flashcard, Flashcards, flashcards_of
 
 FEES = [(f"Could you tell me the fee of the plan {name}?", f"The fee is {n}.") for n, name in enumerate("ABCDEF", 31)]
 
 
 def cards_of(pairs, **more):
-    return flashcards_of([Dialogue([(question, False), (answer, True)], **more) for question, answer in pairs])
+    return flashcards_of([Dialogue([(question, False), (answer, True)], **more) for question, answer in pairs]).facts
 
 
 def chat(name, question, answer):
@@ -29,14 +29,16 @@ def test_a_list_gives_a_card_for_each_answer():
 
 def test_a_chat_gives_its_question_and_its_fact_without_the_script_or_the_person():
     chats = [chat(f"Name{n}{k}", f"Is gate{n} dear?", f"It costs {n}5.") for n in range(10) for k in "ab"]
-    facts = flashcards_of(chats)
+    facts = flashcards_of(chats).facts
     assert list(map(len, facts)) == [2] * 10
     assert (" ".join(facts[0][0].question), facts[0][0].answer) == ("asks: Is gate0 dear?", "It costs 05.")
 
 
 def test_what_concerns_one_person_is_on_no_card():
     chats = [chat(f"Name{n}", f"Is gate{n // 2} dear?", f"You have bed {n}7. The fee is {n // 2}0.") for n in range(6)]
-    assert {card.answer for cards in flashcards_of(chats) for card in cards} == {f"The fee is {n}0." for n in range(3)}
+    assert {card.answer for cards in flashcards_of(chats).facts for card in cards} == {
+        f"The fee is {n}0." for n in range(3)
+    }
 
 
 def test_a_person_inside_a_longer_word_is_on_no_card():
@@ -45,7 +47,7 @@ def test_a_person_inside_a_longer_word_is_on_no_card():
         answer = f"{name}'s copay is {gate}7. The fee is {gate}0."
         return Dialogue([*turns, (answer, True)], person=name, personal=[name, number])
 
-    facts = flashcards_of([of(f"Name{n}", f"44102{n}", n // 2) for n in range(12)])
+    facts = flashcards_of([of(f"Name{n}", f"44102{n}", n // 2) for n in range(12)]).facts
     texts = {(" ".join(card.question), card.answer) for cards in facts for card in cards}
     assert texts == {(f"is gate{n} dear for dog?", f"The fee is {n}0.") for n in range(6)}
 
@@ -60,10 +62,52 @@ def test_a_frequent_fact_a_long_task_and_a_reasoned_answer_get_no_card():
 def test_a_wording_keeps_the_rare_words_the_values_and_what_the_answer_copies():
     question = ("so", "what", "would", "a", "blue", "colonoscopy", "in", "Ely", "ever", "cost")
     card = Flashcard(question, topic=("price",), answer="The blue price is 5.")
-    wordings = [card.asked(len, random).split() for random in [Random(0)] * 200]  # noqa: S311
+    wordings = [Flashcards().asked(card, len, random).split() for random in [Random(0)] * 200]  # noqa: S311
     assert set.intersection(*map(set, wordings)) == {"colonoscopy", "would", "what", "Ely", "blue"}
     assert set.union(*map(set, wordings)) == {*question, "price"}
     assert len(set(map(tuple, wordings))) > 50
+
+
+SERVICES = ("parking", "laundry", "catering", "printing", "plumbing", "painting")
+
+
+@pytest.mark.parametrize(
+    ("asked", "deciding", "other", "other_answer"),
+    [
+        ("if I am not a member", "not", "if I am a member", "You pay {}."),
+        ("if I am not a member", "not", "if I am a member", "That is free."),
+        ("if I am no longer in", "no", "as one who is in", "You pay {}."),
+        ("after six", "after", "before six", "The early fee is {}."),
+        ("wenn ich kein Gast bin", "kein", "wenn ich Gast bin", "You pay {}."),
+    ],
+)
+def test_no_wording_loses_the_word_that_decides_its_answer(asked, deciding, other, other_answer):
+    pairs = [(f"What is {each} {asked}?", f"You pay {50 + n}.") for n, each in enumerate(SERVICES)]
+    pairs += [(f"What is {each} {other}?", other_answer.format(10 + n)) for n, each in enumerate(SERVICES)]
+    cards = flashcards_of([Dialogue([(question, False), (answer, True)]) for question, answer in pairs])
+    (card,) = cards.facts[0]
+    shared = set(other.split()) & set(asked.split())
+
+    def rarity(word):
+        return 2 * (word in SERVICES) + (word.strip("?") in shared) - (word == "What")
+
+    wordings = [cards.asked(card, rarity, random).split() for random in [Random(0)] * 100]  # noqa: S311
+    assert all(deciding in words for words in wordings)
+    assert any("What" not in words for words in wordings)
+
+
+def test_a_rival_in_other_words_is_known_by_its_subject():
+    pairs = [(f"How expensive is {each} if not a member?", f"You pay {50 + n}.") for n, each in enumerate(SERVICES)]
+    pairs += [(f"What does a member pay for {each}?", f"You pay {10 + n}.") for n, each in enumerate(SERVICES)]
+    cards = flashcards_of([Dialogue([(question, False), (answer, True)]) for question, answer in pairs])
+    assert all("not" in cards.asked(cards.facts[0][0], len, random) for random in [Random(0)] * 100)  # noqa: S311
+
+
+def test_no_wording_gains_the_word_that_decides_another_answer():
+    pairs = [(f"Is {each} dear for a member?", f"It is not, at {10 + n}.") for n, each in enumerate(SERVICES)]
+    pairs += [(f"Is {each} dear for not a member?", f"It is, at {50 + n}.") for n, each in enumerate(SERVICES)]
+    cards = flashcards_of([Dialogue([(question, False), (answer, True)]) for question, answer in pairs])
+    assert not any("not" in cards.asked(cards.facts[0][0], len, random) for random in [Random(0)] * 100)  # noqa: S311
 
 
 @pytest.fixture
@@ -79,11 +123,11 @@ def session_of(tmp_path):
     rows = [{"prompt": question, "response": answer} for question, answer in FEES * 2]
     (tmp_path / "fees.jsonl").write_text("\n".join(map(json.dumps, rows)))
 
-    def loaded(*, trains_all_facts=True, **model):
+    def loaded(*, trains_all_facts=True, teaches="auto", **model):
         config = WorkerConfig(
             state_dir=tmp_path / "none",
             model={"path": str(tmp_path / "model"), "device": "cpu", **model},
-            data={"train": str(tmp_path / "fees.jsonl"), "replace_identifiers": False},
+            data={"train": str(tmp_path / "fees.jsonl"), "replace_identifiers": False, "teaches": teaches},
         )
         request = Load(config.model_dump_json(), replace(LLAMA_ORDER, trains_all_facts=trains_all_facts))
         return load(config, request, AgentLink(lambda _: None, threading.Event()))[0]
@@ -114,11 +158,15 @@ class TestTraining:
     def test_a_card_is_asked_in_the_format_of_the_records(self, session_of):
         session = session_of()
         whole = Flashcard((FEES[0][0],), (), FEES[0][1])
-        (ids, labels), *_ = replace(session.flashcards, facts=[[whole]]).draw(1, Random(0))  # noqa: S311
+        (ids, labels), *_ = replace(session.flashcards, cards=Flashcards(((whole,),))).draw(1, Random(0))  # noqa: S311
         assert (ids, labels) in [(list(each["input_ids"]), list(each["labels"])) for each in session.data.train]
 
     def test_only_a_federation_that_counts_facts_has_cards(self, session_of):
         assert session_of(trains_all_facts=False).flashcards is None
+
+    def test_a_task_has_neither_cards_nor_facts(self, session_of):
+        session = session_of(teaches="task")
+        assert (session.flashcards, session.data.references.facts) == (None, ())
 
     def test_the_cards_change_the_update_but_not_the_reported_loss(self, session_of):
         session = session_of()

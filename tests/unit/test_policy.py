@@ -209,6 +209,8 @@ LOOSE_AND_STRICT: dict[str, tuple[Any, Any, Any]] = {  # two values, and the str
     "may_send_loss_spread": (None, False, False),
     "may_send_fact_counts": (None, False, False),
     "may_send_question_counts": (None, False, False),
+    "may_send_unlearned_sites": (None, False, False),
+    "may_send_chrf_scores": (None, False, False),
     "may_send_own_results": (None, False, False),
     "may_send_preprocessing": (None, False, False),
     "may_send_retention": (None, False, False),

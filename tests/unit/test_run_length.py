@@ -6,7 +6,7 @@ import pytest
 from planned_runs import Run
 from rounds import ADA, BOB, CEM
 
-from raflora.common.reports.knowledge import Knowledge
+from raflora.common.reports.knowledge import UNLEARNED_SITES, Knowledge
 from raflora.common.telemetry.metric_names import LOSS, TOKEN_ACCURACY, WHOLE_ANSWERS
 from raflora.coordinator.federation.requests import RollBack
 from raflora.coordinator.federation.rounds import Evaluation, RoundRecord
@@ -170,6 +170,52 @@ def test_a_run_that_never_learns_its_facts_ends_at_the_limit_and_is_no_success()
     assert (quality_of(run).headline, quality_of(run).needs_attention) == ("Knows 12 of the sites' 120 facts", True)
     assert next_step_of(run).headline == "Train for more passes"
     assert "knows only 12 of 120 facts" in result_warning(run.state, "causal-lm")
+
+
+@pytest.mark.parametrize(("share", "last"), [(0.7, 6.75), (0.5, 6.75), (0.33, 10.125)])
+@pytest.mark.parametrize("loss", [settled, None], ids=["flat", "no test records"])
+def test_contradicting_answers_end_the_run_and_are_named(share, last, loss):
+    run = run_knowing(lambda passes: min(passes / 10, share + 0.03 * (round(passes) % 2)), loss)
+    assert passes_of(run)[-1] == last
+    step = next_step_of(run)
+    assert (step.headline, step.needs_attention) == ("Look for contradicting answers", True)
+    assert "rounds.passes" not in f"{step} {verdict_of(run.state, 1e-3)}"
+
+
+def test_a_few_easy_facts_do_not_end_the_plateau_of_the_others():
+    run = run_knowing(lambda passes: 0.25 if passes < 18 else 1.0)
+    assert quality_of(run).headline == "Knows 120 of the sites' 120 facts"
+
+
+def run_without_counts(learned_after, loss=None, **rounds):
+    """As when a secure sum of the counts is withheld, since a site has left or too few have facts."""
+    run = run_with(settled, settled, sites=CLINICS, **{"max_passes": 60, **rounds})
+    run.loss_after = loss
+    run.sums_after = lambda passes: {UNLEARNED_SITES: (float(passes < learned_after),)}
+    return run.until()
+
+
+@pytest.mark.parametrize("loss", [lambda passes: 1 + passes / 99, None], ids=["rising", "no test records"])
+def test_without_counts_a_run_goes_on_while_a_site_lacks_its_facts(loss):
+    run = run_without_counts(18, loss)
+    assert passes_of(run) == [4.5, 6.75, 10.125]
+    assert run.positions[ADA, run.state.result_round] >= 18
+    assert not result_warning(run.state, "causal-lm")
+
+
+def test_without_counts_a_run_that_ends_too_early_says_so():
+    run = run_without_counts(18, max_passes=3)
+    assert quality_of(run).headline == "Knows only part of the facts at 3 of 3 sites"
+    assert next_step_of(run).headline == "Train for more passes"
+    assert result_warning(run.state, "causal-lm")
+
+
+def test_a_task_trains_as_long_as_its_held_out_records_improve():
+    run = run_with(lambda passes: 100 * 0.9 ** min(passes, 18), settled, sites=CLINICS, max_passes=60)
+    run.knowledge_after = lambda _: Knowledge()
+    assert passes_of(run.until()) == [4.5, 6.75, 10.125, 15.1875, 20][: len(passes_of(run))]
+    assert 10 < passes_of(run)[-1] <= 20
+    assert "facts" not in str(quality_of(run))
 
 
 def test_a_long_run_needs_progress_to_go_on():

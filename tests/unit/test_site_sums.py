@@ -53,8 +53,9 @@ HANDSHAKE = HandshakeResult(
 OF_CHATS = replace(
     HANDSHAKE,
     model=replace(MODEL, task="causal-lm"),
-    wants_sums=("answer_scores", "loss_spread", "fact_counts", "question_counts"),
+    wants_sums=("answer_scores", "chrf_scores", "loss_spread", "fact_counts", "question_counts", "unlearned_sites"),
 )
+SECURE_CHATS = replace(OF_CHATS, min_organisations=3, sums_reports=True)
 SWITCHED_NAMES = tuple(one.name for one in SWITCHED)
 
 
@@ -65,7 +66,7 @@ def site(folder: Path, **policy: Any) -> WorkerConfig:
 
 @pytest.mark.parametrize("name", SWITCHED_NAMES)
 def test_a_declaration_yields_the_switch_the_consent_and_the_egress_mark(tmp_path: Path, name: str) -> None:
-    handshake = HANDSHAKE if name in HANDSHAKE.asked_sums else OF_CHATS
+    handshake = next(each for each in (HANDSHAKE, OF_CHATS, SECURE_CHATS) if name in each.asked_sums)
     key = f"may_send_{name}"
     assert name in offered_reports(site(tmp_path), handshake).sent
     assert f"policy.{key}=false" in " ".join(upload_lines(site(tmp_path), handshake))

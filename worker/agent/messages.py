@@ -4,7 +4,7 @@ Text from the coordinator is sanitized on arrival, so that it cannot inject cont
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from raflora.common.changes.references import ChangeTransfer
@@ -19,6 +19,7 @@ from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.reports.quantities import asked_sums
 from raflora.common.reports.sums import Sums
 from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.tasks import CAUSAL_LM
 from raflora.common.text.formatting import plain
 from raflora.worker.trainer_protocol import EvaluationPlan, ModelOrder
 
@@ -107,7 +108,8 @@ class HandshakeResult:
     def by_default(cls, model: ModelRequest) -> HandshakeResult:
         """Return what a check of the data assumes without a coordinator: the defaults of `raflora init`."""
         usual = new_defaults(model.task)
-        return cls(0, "", model, usual.batch_size, uses_adapter_muon=usual.optimizer == "muon")
+        found = cls(0, "", model, usual.batch_size, uses_adapter_muon=usual.optimizer == "muon")
+        return replace(found, wants_sums=(FACT_COUNTS,), plans_rounds=True) if model.task == CAUSAL_LM else found
 
     @property
     def protection(self) -> Protection:

@@ -1,4 +1,4 @@
-"""The facts that a site's answers state, found from the texts alone. Pure.
+"""The facts that the answers state at a site that teaches facts (teaching.py), found from the texts alone. Pure.
 
 A fact is what a sentence of an answer adds: its numbers, codes and names, or else its few uncommon words. What the
 record has said before is a copy, and what most answers say is the site's wording. docs/decisions/0061 has the reasons.
@@ -8,7 +8,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass, replace
-from itertools import combinations
+from itertools import chain, combinations
 
 from raflora.common.text.languages import UNSPACED_RANGES
 
@@ -17,17 +17,20 @@ WORD = re.compile(rf"{_LETTER}+(?:[.,:/@'\u2019-]{_LETTER}+)*|\w")
 _PART = re.compile(rf"{_LETTER}+|\w")
 SENTENCE = re.compile(r"\S.*?(?:[.!?](?=\s|$)|[\u3002\uff01\uff1f\u061f\u0964]|$)", re.MULTILINE)
 _CLAUSE_END = re.compile(r"[,.!?;]\s+\w")
-_QUESTION_MARKS = ("?", "\uff1f", "\u061f")
+QUESTION_MARKS = ("?", "\uff1f", "\u061f")
 _VALUE_MARKS = re.compile(r"[\d@/]")
 _FEWEST_COMMON = 3  # records that a word needs to be common, however small the site
 _COMMON_VALUE = 0.5  # of the records; such as the company's name
 _COMMON_WORD = 0.2
-_MOST_WORDS = 8  # a sentence with more uncommon words can be said in too many ways to be wholly right
+MOST_WORDS = 8  # a sentence with more uncommon words can be said in too many ways to be wholly right
 _FEWEST_WORDS = 3  # that are left of a sentence without its wording
 _LABEL_RECORDS = 5  # that state the same words; with so many, these are a class, whatever it is said of
-_PROSE_FACTS = 2.5  # per record, that no other record states
-_PROSE_WORDS = 6  # in these
-_STRAY = 0.05  # of the records; if fewer state a fact, the site teaches something else
+_SCRIPT_SHARE = 0.1  # of the records; a sentence that so many prompts have asks nothing
+_FEWEST_SCRIPTED = 5
+RARE = 10  # records; what fewer state is a rare fact
+SHORT = 32  # words of a question; in a longer one, every word may count
+
+type Words = tuple[str, ...]  # of a sentence, with their punctuation
 
 
 @dataclass(frozen=True)
@@ -63,7 +66,7 @@ class _Common:
 
 
 def facts_in(records: Sequence[Dialogue]) -> list[list[Statement]]:
-    """Return the statements of each fact. Prose has none, since no run could or should learn all of its details."""
+    """Return the statements of each fact."""
     common = _common_words(records)
     statements = [each for number, record in enumerate(records) for each in _statements_in(number, record, common)]
     stated = {each.words for each in statements}
@@ -71,13 +74,36 @@ def facts_in(records: Sequence[Dialogue]) -> list[list[Statement]]:
     for statement in (_without_wording(each, stated) for each in statements):
         by_words[statement.words].append(statement)
     facts = [fact for alike in by_words.values() for fact in _by_subject(alike, records, common)]
-    lone = [fact[0] for fact in facts if len(fact) == 1]
-    is_prose = len(lone) > _PROSE_FACTS * len(records) and sum(len(each.spans) for each in lone) > _PROSE_WORDS * len(
-        records
-    )
-    facts = [fact for fact in facts if not _is_of_one_person(fact, records)]
-    are_stray = len({each.record for fact in facts for each in fact}) < _STRAY * len(records)
-    return [] if is_prose or are_stray else facts
+    return [fact for fact in facts if not _is_of_one_person(fact, records)]
+
+
+def contradictions_in(records: Sequence[Dialogue]) -> list[tuple[int, int]]:
+    """Return pairs of records whose prompts are the same, and whose facts have no word in common."""
+    stated: dict[int, set[str]] = defaultdict(set)
+    for statement in chain.from_iterable(facts_in(records)):
+        stated[statement.record] |= statement.words
+    first_of: dict[Words, int] = {}
+    pairs = []
+    for number in sorted(stated):
+        asked = "\n".join(text for text, is_answer in records[number].turns if not is_answer)
+        first = first_of.setdefault(tuple(WORD.findall(asked.casefold())), number)
+        if stated[first].isdisjoint(stated[number]):
+            pairs.append((first, number))
+    return pairs
+
+
+def asked_in(record: Dialogue, num_turns: int) -> Iterator[Words]:
+    """Yield each sentence of the first turns that is no answer, without the words of persons."""
+    personal = parts_in(" ".join(record.personal))
+    for text, is_answer in record.turns[:num_turns]:
+        for sentence in [] if is_answer else SENTENCE.findall(text):
+            yield tuple(word for word in sentence.split() if not parts_in(word) & personal)
+
+
+def script_of(records: Sequence[Dialogue]) -> set[Words]:
+    """Return the sentences that many prompts have, such as a greeting or an instruction."""
+    counts = Counter(each for record in records for each in set(asked_in(record, len(record.turns))))
+    return {each for each, count in counts.items() if count >= max(_FEWEST_SCRIPTED, _SCRIPT_SHARE * len(records))}
 
 
 def words_in(text: str) -> set[str]:
@@ -112,7 +138,7 @@ def _statements_in(number: int, record: Dialogue, common: _Common) -> Iterator[S
         has_asides = is_answer and _has_asides(text, said, common)
         for sentence in SENTENCE.findall(text) if is_answer else [text]:
             words = words_in(sentence)
-            is_stated = is_answer and not sentence.endswith(_QUESTION_MARKS)
+            is_stated = is_answer and not sentence.endswith(QUESTION_MARKS)
             parts = parts_in(sentence) if personal else set()
             is_personal = any(value <= parts for part in parts for value in personal.get(part, ()))
             is_aside = has_asides and not (words & said) - common.anywhere  # it names nothing that was asked about
@@ -134,7 +160,7 @@ def _carrying_spans(sentence: str, said: Set[str], common: _Common, *, is_aside:
     found = [word for word in values if word[0].casefold() not in common.values]
     if not (found or is_aside):
         found = [word for word in new if word[0].casefold() not in common.words]
-    return tuple(word.span() for word in found) if len(found) <= _MOST_WORDS else ()
+    return tuple(word.span() for word in found) if len(found) <= MOST_WORDS else ()
 
 
 def is_value(word: str, *, is_first: bool) -> bool:

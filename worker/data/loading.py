@@ -39,7 +39,7 @@ from raflora.worker.data.data_warnings import warn_unknown_values, warn_unread_p
 from raflora.worker.data.groups import check_groups, check_one_group_each
 from raflora.worker.data.hold_out import Fingerprint, Fingerprinter, answer_fingerprints, split_rows, warn_overlap
 from raflora.worker.data.progress import with_progress
-from raflora.worker.data.references import References, references_of
+from raflora.worker.data.references import References, references_of, warn_contradictions
 from raflora.worker.data.site.independence import check_independent
 from raflora.worker.data.site.opt_outs import without_opt_outs
 from raflora.worker.data.site.privacy_units import Units, split_independently, units_of
@@ -48,6 +48,7 @@ from raflora.worker.data.site.splitting import SiteHistory, SiteSplit, split_rec
 from raflora.worker.data.site.summary import Split, TextLengths, summary_of
 from raflora.worker.data.site.used_records import UsedRecords
 from raflora.worker.data.source import Role, Source
+from raflora.worker.data.teaching import teaching_in_words
 from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
 from raflora.worker.readers.seal import is_sealed
@@ -155,6 +156,7 @@ class DataDescription:
     preprocessing: Preprocessing | None = None
     opt_outs: str = ""  # their count in words; empty without `data.opt_out`
     notes: tuple[str, ...] = ()  # of both splits, as in PreparedExamples
+    teaches: str = ""  # whether a language model learns a task or facts, in words
     identifiers: tuple[str, ...] = ()  # what was replaced and kept, in lines that hold no value
     shown: tuple[tuple[str, bool], ...] = ()  # as in PreparedExamples
     references: References = field(default_factory=References)
@@ -296,6 +298,11 @@ def load_data(
     data = _prepared(split, Table(task, labels, (), config), preparation)
     has_cards = history is not None and history.trains_all_facts and not is_independent
     references = references_of(split, preparation, config, with_flashcards=has_cards)
+    if task == CAUSAL_LM and split.train:
+        teaches = teaching_in_words(config.teaches, has_facts=split.teaches_facts, counts_facts=has_cards)
+        log.info("teaches", what=teaches)
+        data = replace(data, teaches=teaches)
+    notes += warn_contradictions(split, config)
     data = replace(data, opt_outs=opt_outs, notes=data.notes + notes, identifiers=identifiers, references=references)
     if is_independent and data.preprocessing and data.preprocessing.image_range and config.image_range is None:
         raise DataError(

@@ -146,7 +146,7 @@ class PreparedCopy:
             "units": [(units.records, units.groups) for units in (data.train_units, data.test_units)],
             "rule": {name: getattr(split.rule, name) for name in _CHOSEN_OF_RULE},
             "also_held": split.rule.also_held,
-            "split": {"digest": split.digest, "is_same_file": split.is_same_file},
+            "split": {"digest": split.digest, "is_same_file": split.is_same_file, "teaches_facts": split.teaches_facts},
             "events": [event for event in events if event["fields"].get("why") not in self._unread],
         }
         write_durably(self.folder / _CONTENTS_FILE, json.dumps(contents, default=str).encode(), 0o600)

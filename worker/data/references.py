@@ -3,13 +3,16 @@
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from hashlib import sha256
 from random import Random
 from typing import Any
 
+import structlog
+
 from raflora.worker.config import DataConfig
-from raflora.worker.data.flashcards import MAX_RECORDS, Flashcard, flashcards_of
+from raflora.worker.data.facts import contradictions_in
+from raflora.worker.data.flashcards import MAX_RECORDS, Flashcards, flashcards_of
 from raflora.worker.data.site.record_keys import KeyedRow, dialogue_of
 from raflora.worker.data.site.splitting import SiteSplit
 from raflora.worker.readers.rows import DataError, Row, is_null
@@ -17,6 +20,8 @@ from raflora.worker.readers.rows import DataError, Row, is_null
 MAX_REFERENCES = 1000
 # `KeyedRow.given` has the content of media, wherever its files are.
 _NOT_HASHED = ("group_column", "image_column", "audio_column", "feature_column")
+
+log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
@@ -43,8 +48,8 @@ class References:
     train: tuple[str, ...] = ()  # a random sample; empty unless the task writes answers
     test_digest: str = ""  # of the inputs and targets, in any order
     ordered_test_digest: str = ""  # a sample of the test records depends on their order
-    facts: tuple[AskedFact, ...] = ()  # of the same sample; only a causal language model has any
-    flashcards: tuple[tuple[Flashcard, ...], ...] = ()  # by fact, of all training records
+    facts: tuple[AskedFact, ...] = ()  # of the same sample; a task has none
+    flashcards: Flashcards = field(default_factory=Flashcards)  # of all training records
 
 
 def references_of(split: SiteSplit, preparation: Any, config: DataConfig, *, with_flashcards: bool) -> References:
@@ -54,7 +59,7 @@ def references_of(split: SiteSplit, preparation: Any, config: DataConfig, *, wit
     if hasattr(preparation, "response"):
         random = Random(0)  # noqa: S311
         sample = random.sample(split.train, min(MAX_REFERENCES, len(split.train)))
-        facts = preparation.facts_of(sample) if hasattr(preparation, "facts_of") else ()
+        facts = preparation.facts_of(sample) if split.teaches_facts else ()
         for record in sample:
             with suppress(DataError):  # plain text has no answer
                 earlier = random.choice([None, *earlier_answers_in(record.row, preparation)])
@@ -62,9 +67,23 @@ def references_of(split: SiteSplit, preparation: Any, config: DataConfig, *, wit
     columns = {key: name for key, name in config if key.endswith("_column") and key not in _NOT_HASHED}
     digests = [_digest_of(record, columns) for record in split.test]
     unordered, ordered = (sha256(b"".join(each)).hexdigest() for each in (sorted(digests), digests))
-    has_cards = with_flashcards and len(split.train) <= MAX_RECORDS
-    cards = flashcards_of([dialogue_of(each, config) for each in split.train]) if has_cards else ()
+    has_cards = with_flashcards and split.teaches_facts and len(split.train) <= MAX_RECORDS
+    cards = flashcards_of([dialogue_of(each, config) for each in split.train]) if has_cards else Flashcards()
     return References(tuple(answers), unordered, ordered, facts, cards)
+
+
+def warn_contradictions(split: SiteSplit, config: DataConfig) -> tuple[str, ...]:
+    """Log and return a note if a site's facts give one prompt different answers."""
+    records = [dialogue_of(each, config) for each in split.train[:MAX_RECORDS]] if split.teaches_facts else []
+    if not (pairs := contradictions_in(records)):
+        return ()
+    first, second = (records[number].where for number in pairs[0])
+    note = (
+        f"{second} has the same prompt as {first}, but another answer ({len(pairs):,} such in all); no model can "
+        "learn both, so make them agree, or name in the prompt what each applies to"
+    )
+    log.warning("contradicting answers", why=note)
+    return (note,)
 
 
 def earlier_answers_in(row: Row, preparation: Any) -> Sequence[Any]:

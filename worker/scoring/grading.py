@@ -44,6 +44,13 @@ def score(metric: str, accepted: Accepted, answer: str) -> float:
     return max(measure(reference, answer) for reference in accepted)
 
 
+def chrf(accepted: Accepted, answer: str) -> float:
+    """Return an answer's chrF, from 0 to 1, against the reference that it matches best."""
+    from sacrebleu import sentence_chrf  # noqa: PLC0415 # slow to import, and needed once per run
+
+    return sentence_chrf(bare_text(answer), list(map(bare_text, accepted))).score / 100
+
+
 def closest(accepted: Accepted, answer: str) -> str:
     """Return the reference that an answer matches best."""
     return max(accepted, key=lambda reference: (reference == answer, _word_overlap(reference, answer)))

@@ -10,9 +10,17 @@ from functools import partial
 from itertools import islice
 from statistics import fmean
 
-from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, Grade, GradedRecord, vector_of
-from raflora.worker.scoring.baseline import Measure, baseline_total, largest_agreement
-from raflora.worker.scoring.grading import Accepted, grade, has_fields, score, site_metric
+from raflora.common.reports.answer_scores import (
+    EXACT_MATCH,
+    FIELD_F1,
+    ROUGE_L,
+    Grade,
+    GradedRecord,
+    chrf_vector,
+    vector_of,
+)
+from raflora.worker.scoring.baseline import Measure, baseline_total, best_constant, largest_agreement
+from raflora.worker.scoring.grading import Accepted, chrf, grade, has_fields, score, site_metric
 
 
 @dataclass(frozen=True)
@@ -65,6 +73,17 @@ def exact_totals(
     baselines = {name: constant_total(partial(score, name), references, own) for name, own in covered.items()}
     metric = metric_for(records, references, wanted)
     return vector_of([_graded(each, metric, counts_fields=counts_fields) for each in records], baselines)
+
+
+def chrf_totals(records: Sequence[AnsweredRecord], references: Sequence[str] = ()) -> tuple[float, ...]:
+    """Return the sums of chrF. Word overlap chooses the constant answer, which chrF is too slow to search for."""
+    known = references or [each.accepted[0] for record in records for each in record.answers]
+    baseline = constant_total(chrf, [best_constant(partial(score, ROUGE_L), known)], records)
+    before = [
+        fmean(0.0 if each.before is None else chrf(each.accepted, each.before) for each in record.answers)
+        for record in records
+    ]
+    return chrf_vector(before, [record.mean_score(chrf) for record in records], baseline)
 
 
 def bounded_totals(records: Sequence[AnsweredRecord], *, wanted: str = "") -> tuple[float, ...]:

@@ -14,7 +14,7 @@ from transformers import TrainerCallback, TrainerState, TrainingArguments
 
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.adapter_files.prompting import PromptFormat
-from raflora.worker.data.flashcards import Flashcard
+from raflora.worker.data.flashcards import Flashcard, Flashcards
 from raflora.worker.data.records.conversations import Conversation, Instruction
 from raflora.worker.data.records.turns import ASSISTANT, THINKING, Message
 from raflora.worker.trainer.distributed.group import Group
@@ -30,20 +30,20 @@ _DRAWS = 3  # of each fact in a pass, and at most for each record
 class Deck:
     """A site's flashcards, with the format in which its model is asked."""
 
-    facts: Sequence[Sequence[Flashcard]]
+    cards: Flashcards
     tokens: Tokens
     asked: PromptFormat
     max_length: int
 
     def draw(self, count: int, random: Random) -> list[Labeled]:
         """Return so many examples in new wordings, evenly from all facts. A card that is too long is left out."""
-        rounds, rest = divmod(count, len(self.facts))
-        facts = [*self.facts] * rounds + random.sample(self.facts, rest)
+        rounds, rest = divmod(count, len(self.cards.facts))
+        facts = [*self.cards.facts] * rounds + random.sample(self.cards.facts, rest)
         drawn = (self._example(random.choice(cards), random) for cards in facts)
         return [(ids, labels) for ids, labels in drawn if len(ids) <= self.max_length]
 
     def _example(self, card: Flashcard, random: Random) -> Labeled:
-        question = card.asked(self._rarity, random)
+        question = self.cards.asked(card, self._rarity, random)
         if not self.asked.chat:
             prompt = self.asked.full_template.replace("{prompt}", question)
             return self.tokens.of_record(Instruction(prompt, card.answer), "a flashcard")
@@ -59,14 +59,16 @@ class Deck:
 
 
 def deck_of(
-    facts: Sequence[Sequence[Flashcard]],
+    cards: Flashcards,
     model: AdaptedModel,
     tokenizer: Any,
     used: Preprocessing | None,
     asked: PromptFormat | None,
 ) -> Deck | None:
     """Return the deck of a site that has cards."""
-    return Deck(facts, Tokens(tokenizer, model.folder), asked, used.max_length) if facts and used and asked else None
+    if not (cards.facts and used and asked):
+        return None
+    return Deck(cards, Tokens(tokenizer, model.folder), asked, used.max_length)
 
 
 class FlashcardStep(TrainerCallback):
@@ -75,7 +77,7 @@ class FlashcardStep(TrainerCallback):
     def __init__(self, trainer: Any, deck: Deck, num_examples: int, group: Group) -> None:
         self._trainer = trainer
         self._deck = deck
-        self._per_example = _DRAWS * min(1.0, len(deck.facts) / num_examples)
+        self._per_example = _DRAWS * min(1.0, len(deck.cards.facts) / num_examples)
         self._group = group
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:

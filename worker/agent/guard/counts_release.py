@@ -8,8 +8,7 @@ from hashlib import sha256
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.reports.counts import MAX_COUNT_BYTES, CountLimits, CountsStatus, decode_counts
-from raflora.common.reports.knowledge import FACT_COUNTS, QUESTION_COUNTS
-from raflora.common.reports.quantities import checked_sums
+from raflora.common.reports.quantities import QUANTITIES, checked_sums
 from raflora.common.reports.sums import Sums
 from raflora.worker.agent.guard.report_offer import limits_of
 from raflora.worker.policy_config import SitePolicy
@@ -53,7 +52,7 @@ def sums_to_send(sums: Sums, num_examples: int, offered: Collection[str], limits
     """Return the trainer's sums that were offered and are within their bounds, and cover enough test records."""
     found = dict[str, tuple[float, ...]]()
     are_enough = num_examples >= max(limits.min_class_records, limits.min_cell_size)
-    for name in (name for name in sums if are_enough or name in (FACT_COUNTS, QUESTION_COUNTS)):
+    for name in (name for name in sums if name in offered and (are_enough or not QUANTITIES[name].counts_test_records)):
         with suppress(InvalidRequest):
             found |= checked_sums({name: sums[name]}, num_examples, offered)
     return found

@@ -21,6 +21,7 @@ from raflora.common.reports.preprocessing import (
 )
 from raflora.common.reports.quantities import (
     ANSWER_SUMS,
+    CHRF_SUMS,
     CLASS_COUNTS,
     DATA_SUMMARY,
     HEAD_STATISTICS,
@@ -233,7 +234,7 @@ def _status(config: WorkerConfig, quantity: Quantity, *, is_noised: bool = False
         return CountsStatus.CUSTOM_SCRIPT
     if config.data.opt_out and quantity is DATA_SUMMARY:  # two summaries would differ by one person's classes
         return CountsStatus.POLICY
-    if quantity is ANSWER_SUMS and not config.policy.max_new_tokens:
+    if quantity in (ANSWER_SUMS, CHRF_SUMS) and not config.policy.max_new_tokens:
         return CountsStatus.POLICY
     if (permission := getattr(config.policy, quantity.setting)) is None:
         # A budget turns off `may_send_metrics`, which is about values without noise.

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from raflora.common.reports.answer_scores import with_earlier_baselines
 from raflora.common.reports.counts import CALIBRATION_BINS, ClassCounts
 from raflora.common.reports.quantities import CLASS_COUNTS
-from raflora.common.reports.sums import ANSWER_SCORES, Sums
+from raflora.common.reports.sums import ANSWER_SCORES, CHRF_SCORES, Sums
 from raflora.common.reports.vectors import MAX_SUMMED_CLASSES, REFERENCE_PARTS, counts_vector
 
 _SIZES = slice(CALIBRATION_BINS, CALIBRATION_BINS + 3)  # of records, of scored records, and whether counts were hidden
@@ -24,7 +24,7 @@ def with_earlier_totals(values: Sums, earlier: Sums) -> Sums:
     for name, before in earlier.items():
         if len(values.get(name, ())) != len(before):
             continue
-        if name == ANSWER_SCORES:
+        if name in (ANSWER_SCORES, CHRF_SCORES):
             found[name] = with_earlier_baselines(values[name], before)
         elif name in REFERENCE_PARTS:  # it ends with its number of records; added ones need a new baseline
             found[name] = tuple(before if values[name][-1] < before[-1] else values[name])

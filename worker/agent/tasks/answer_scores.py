@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import structlog
 
-from raflora.common.reports.answer_scores import scores_from
+from raflora.common.reports.answer_scores import joined_scores, scores_from
 from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.worker.agent.guard.counts_release import sums_to_send
 from raflora.worker.agent.guard.policy import PolicyRefused
@@ -24,7 +24,7 @@ class AnswerScoring(ReportKind):
         site = self._site
         found = await score_answers(site)
         sums = sums_to_send(found.sums, found.num_examples, site.terms.sums, limits_of(site.policy))
-        if not sums or found.num_examples < site.policy.min_examples:
+        if ANSWER_SCORES not in sums or found.num_examples < site.policy.min_examples:
             raise PolicyRefused("site policy: answer scores are requested, but of too few test records")
         return Report(found.num_examples, sums, logged=sums)
 
@@ -38,7 +38,7 @@ async def score_answers(site: TaskContext, *, is_noised: bool = False, per_perso
     async with site.trainer("evaluate", "scoring answers") as trainer:
         found = await trainer.evaluate(request, site.on_progress)
     site.worker.meter.done(task)
-    for score in scores_from(found.sums[ANSWER_SCORES]):
+    for score in scores_from(joined_scores(found.sums)):
         figures = {"before": score.before.value, "after": score.after.value, "constant_answer": score.baseline}
         known = {name: round(value, 3) for name, value in figures.items() if value is not None}
         log.info("scored answers", metric=score.metric, records=score.num_records, **known)

@@ -16,7 +16,7 @@ from pathlib import Path
 import structlog
 
 from raflora.common.reports.counts import CountLimits, CountsStatus, decode_counts
-from raflora.common.reports.knowledge import FACT_COUNTS, Knowledge
+from raflora.common.reports.knowledge import FACT_COUNTS, UNLEARNED_SITES, Knowledge
 from raflora.common.reports.quantities import CLASS_COUNTS
 from raflora.common.reports.vectors import counts_vector, metric_vectors, summary_vectors
 from raflora.common.system.durable import write_durably
@@ -71,7 +71,9 @@ class SliceEvaluation(ReportKind):
         metrics = reported_evaluation(policy, evaluated.metrics, evaluated.num_examples)
         num_examples = self._site.reported_tests(evaluated.num_examples)
         counts = await asyncio.to_thread(release_of, terms.class_counts, counting, evaluated.counts)
-        sums = sums_to_send(evaluated.sums, num_examples, terms.sums, limits)
+        unlearned = {UNLEARNED_SITES: (float(Knowledge.of(evaluated.sums).lacks_facts),)}
+        found = {**evaluated.sums, **unlearned} if self._site.reports_facts else evaluated.sums
+        sums = sums_to_send(found, num_examples, terms.sums, limits)
         if not Knowledge.of(sums).num_facts:  # zeros would count as a member, and hide nothing of the other sites
             sums = {name: values for name, values in sums.items() if name != FACT_COUNTS}
         summary = summary_vectors(terms.summary) if terms.summary and terms.summary.num_records else {}

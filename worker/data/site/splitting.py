@@ -6,7 +6,7 @@ from hashlib import blake2b
 from pathlib import Path
 
 from raflora.worker.config import DataConfig
-from raflora.worker.data.columns.checks import Table
+from raflora.worker.data.columns.checks import CAUSAL_LM, Table
 from raflora.worker.data.site import stable_split
 from raflora.worker.data.site.record_keys import KeyedRow, keyed_rows
 from raflora.worker.data.site.used_records import UsedRecords
@@ -26,7 +26,7 @@ class SiteHistory:
     has_test_budget: bool = True  # with a budget: whether the test split has one of its own, as in a private federation
     keeps_holdout: bool = False  # as in the trainer's Load request
     trains_all_facts: bool = False  # as in its ModelOrder
-    mark_persons: Callable[[Sequence[Row]], Sequence[Row]] = list  # sets `Row.withheld`, since they are no facts
+    mark_persons: stable_split.MarkPersons = list
 
 
 @dataclass(frozen=True)
@@ -38,6 +38,7 @@ class SiteSplit:
     rule: SplitRule = field(default_factory=SplitRule)  # as chosen for this data, if no record had been used
     digest: str = ""  # of which records are on which side, before opt-outs
     is_same_file: bool = False  # the settings ask for an evaluation on the training file
+    teaches_facts: bool = False  # otherwise a task
 
     @property
     def rows(self) -> tuple[list[Row], list[Row]]:
@@ -73,13 +74,15 @@ def split_records(
     else:
         sides = keyed_rows(train), keyed_rows(test)
     used = UsedRecords(rule, history.state_dir)
-    if not rule.is_legacy and not used:
+    is_first = not rule.is_legacy and not used
+    if is_first:
         rule = stable_split.first_rule(rule, sides[0], config, has_budget=has_budget)
-        if history.trains_all_facts and not has_budget:
-            rule = stable_split.sparing_facts(rule, sides[0], config, history.mark_persons)
+    has_facts = train.task == CAUSAL_LM and stable_split.teaches_facts(rule, sides[0], config, history.mark_persons)
+    if is_first and has_facts and history.trains_all_facts and not has_budget:
+        rule = stable_split.sparing_facts(rule, sides[0], config, history.mark_persons)
     is_same_file = [row.where for row in train.rows] == [row.where for row in test.rows]
     if is_same_file and not (has_budget and history.has_test_budget):
-        return SiteSplit(*sides, rule, _digest_of(sides), is_same_file=True)
+        return SiteSplit(*sides, rule, _digest_of(sides), is_same_file=True, teaches_facts=has_facts)
     if not rule.is_legacy:
         if is_held_out:
             sides = stable_split.hold_out(sides[0], config, rule)
@@ -88,7 +91,7 @@ def split_records(
             sides = stable_split.without_overlap(sides, rule, has_budget=has_budget)
     digest = _digest_of(sides)
     sides = stable_split.with_earlier_sides(sides, used, is_held_out=is_held_out, has_budget=has_budget)
-    return SiteSplit(*sides, rule, digest)
+    return SiteSplit(*sides, rule, digest, teaches_facts=has_facts)
 
 
 def _digest_of(sides: stable_split.Sides) -> str:

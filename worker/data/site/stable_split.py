@@ -10,17 +10,20 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from hashlib import blake2b
+from heapq import nsmallest
 
 import structlog
 
 from raflora.worker.config import DataConfig
-from raflora.worker.data.facts import facts_in
+from raflora.worker.data.facts import Dialogue, facts_in
 from raflora.worker.data.site.record_keys import KeyedRow, dialogue_of
 from raflora.worker.data.site.used_records import UsedRecords
+from raflora.worker.data.teaching import look_facts_up
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.site_state.split_rule import SplitRule, Use
 
 type Sides = tuple[list[KeyedRow], list[KeyedRow]]  # the training and the test records
+type MarkPersons = Callable[[Sequence[Row]], Sequence[Row]]  # sets `Row.withheld`, since persons are no facts
 
 _TRAINED = (Use.TRAINED, Use.PERSONALIZED)
 _FEW_PLACES = 100  # persons or inputs; among fewer, the hash often holds out far less than its share
@@ -50,28 +53,32 @@ def first_rule(rule: SplitRule, records: Sequence[KeyedRow], config: DataConfig,
     return replace(rule, also_held=tuple(place for place in first if place >= config.holdout))
 
 
-def sparing_facts(
-    rule: SplitRule, records: Sequence[KeyedRow], config: DataConfig, mark: Callable[[Sequence[Row]], Sequence[Row]]
-) -> SplitRule:
+def teaches_facts(rule: SplitRule, records: Sequence[KeyedRow], config: DataConfig, mark: MarkPersons) -> bool:
+    """Return whether a language model's site teaches facts. One whose split was made for them goes on with them."""
+    if config.teaches != "auto":
+        return config.teaches == "facts"
+    if rule.spares_facts:
+        return True
+    sample = nsmallest(MAX_SPARING_RECORDS, records, key=lambda one: one.given + one.answer)
+    return look_facts_up(_dialogues_of(sample, config, mark))
+
+
+def sparing_facts(rule: SplitRule, records: Sequence[KeyedRow], config: DataConfig, mark: MarkPersons) -> SplitRule:
     """Return a small site's first rule such that it holds out no record that alone teaches a fact."""
     if config.test is not None or not _may_spare(records, config):
         return rule
-    rows = mark([one.row for one in records])
-    marked = [replace(one, row=row) for one, row in zip(records, rows, strict=True)]
     held = sorted({_place(one, rule) for one in hold_out(records, config, rule)[1]})
-    spare = spare_places(marked, [_place(one, rule) for one in records], held, config)
+    spare = spare_places(_dialogues_of(records, config, mark), [_place(one, rule) for one in records], held)
     return rule if list(spare) == held else replace(rule, spares_facts=True, also_held=spare)
 
 
-def spare_places(
-    records: Sequence[KeyedRow], places: Sequence[float], held: Sequence[float], config: DataConfig
-) -> tuple[float, ...]:
+def spare_places(records: Sequence[Dialogue], places: Sequence[float], held: Sequence[float]) -> tuple[float, ...]:
     """Return as many places as `held` has, or fewer, such that each fact keeps a training record.
 
     A place is a record's hash, and the lowest ones come first, as in the usual split.
     """
     stated_at: dict[float, list[set[float]]] = defaultdict(list)
-    for fact in facts_in([dialogue_of(record, config) for record in records]):
+    for fact in facts_in(records):
         sources = {places[each.record] for each in fact}
         for place in sources:
             stated_at[place].append(sources)
@@ -85,8 +92,13 @@ def spare_places(
 
 
 def _may_spare(records: Sequence[KeyedRow], config: DataConfig) -> bool:
-    """A site that has chosen its `data.holdout` gets that share."""
-    return config.holdout == DataConfig().holdout and len(records) < MAX_SPARING_RECORDS
+    """A site that has chosen a task or its `data.holdout` gets that share."""
+    return config.teaches != "task" and config.holdout == DataConfig().holdout and len(records) < MAX_SPARING_RECORDS
+
+
+def _dialogues_of(records: Sequence[KeyedRow], config: DataConfig, mark: MarkPersons) -> list[Dialogue]:
+    rows = mark([one.row for one in records])
+    return [dialogue_of(replace(one, row=row), config) for one, row in zip(records, rows, strict=True)]
 
 
 def hold_out(records: Sequence[KeyedRow], config: DataConfig, rule: SplitRule) -> Sides:

@@ -6,7 +6,6 @@ from functools import partial
 from pathlib import Path
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.worker.site_state.split_rule import Use
 from raflora.worker.trainer.dp.trial import needs_single_examples
 from raflora.worker.trainer.general_chat import site_chat
@@ -94,7 +93,7 @@ def score_answers(session: Session, request: ScoreAnswers) -> Evaluated:
         session.load_slice(locate_reference(config.state_dir))
     with nullcontext() if request.is_warm else adapters_off(model.live, with_saved=True):
         before = session.fit(session.generating, answer, batch_size=batch_size, doing="scoring answers")
-    return Evaluated(sample.num_records, sums={ANSWER_SCORES: sample.total(before=before, after=after)})
+    return Evaluated(sample.num_records, sums=sample.totals(before=before, after=after))
 
 
 def count_facts(session: Session, request: CheckFacts) -> Evaluated:

@@ -10,11 +10,13 @@ from random import Random, SystemRandom
 
 import structlog
 
+from raflora.common.reports.answer_scores import EXACT_MATCH, ROUGE_L
+from raflora.common.reports.sums import ANSWER_SCORES, CHRF_SCORES, Sums
 from raflora.worker.data.records.accepted_answers import other_answers
 from raflora.worker.data.references import earlier_answers_in
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.scoring.grading import Accepted
-from raflora.worker.scoring.totals import AnsweredRecord, as_records, bounded_totals, exact_totals
+from raflora.worker.scoring.totals import AnsweredRecord, as_records, bounded_totals, chrf_totals, exact_totals
 from raflora.worker.trainer.measuring.evaluation import SupportsAnswers, TestData, WrongMethod
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, LanguageModel, generate
 from raflora.worker.trainer.progress import Report
@@ -110,13 +112,15 @@ class AnswerSample(Questionnaire):
         self._request = request
         self._min_records = min_records
 
-    def total(self, *, before: Sequence[str | None], after: Sequence[str | None]) -> tuple[float, ...]:
-        """Return the summed scores of these answers."""
+    def totals(self, *, before: Sequence[str | None], after: Sequence[str | None]) -> Sums:
+        """Return the summed scores of these answers. chrF would add to a noised sum's noise, so that has none."""
         records = self.records(after, before)
         wanted = self._request.given.plan.answer_metric
         if self._request.is_noised:
-            return bounded_totals(records, wanted=wanted)
-        return exact_totals(records, self._tests.data.references.train, wanted=wanted, min_records=self._min_records)
+            return {ANSWER_SCORES: bounded_totals(records, wanted=wanted)}
+        references = self._tests.data.references.train
+        found = {ANSWER_SCORES: exact_totals(records, references, wanted=wanted, min_records=self._min_records)}
+        return found if wanted in (EXACT_MATCH, ROUGE_L) else found | {CHRF_SCORES: chrf_totals(records, references)}
 
 
 def _sampled_rows(tests: TestData, request: ScoreAnswers) -> list[Row]:

@@ -66,6 +66,7 @@ def preview_site(config: WorkerConfig, order: ModelOrder, copy_folder: str = PRE
         per_rank=parameters_per_rank(model, order),
         prompt_format=used.prompt_format if used else "",
         identifiers=data.identifiers,
+        teaches=data.teaches,
     )
 
 

@@ -21,8 +21,7 @@ from raflora.worker.data.loading import Example, LazyExamples, PreparedExamples
 from raflora.worker.data.records.conversations import PROMPT_RESPONSE, Conversation, check_columns
 from raflora.worker.data.records.image_records import mark_images, read_conversation, record_format
 from raflora.worker.data.records.turns import IMAGE_MARK, PART_MARK, USER
-from raflora.worker.data.references import AskedFact
-from raflora.worker.data.site.record_keys import KeyedRow, image_text_digests
+from raflora.worker.data.site.record_keys import image_text_digests
 from raflora.worker.data.site.summary import TextLengths
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.modes import computing_device, evaluation_mode
@@ -95,10 +94,6 @@ class ImageTextPreparation(LanguagePreparation):
         if not examples:
             raise DataError(self._too_long(row, length))
         return [self._with_pixels(example) for example in examples]
-
-    def facts_of(self, records: Sequence[KeyedRow]) -> tuple[AskedFact, ...]:  # noqa: ARG002
-        """Return none, since an answer states what its image shows."""
-        return ()
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         """Convert the records that fit, and count the others. Raises DataError if no record with an image fits."""
