@@ -74,6 +74,7 @@ nav:
           - Offline sites: how-to/offline.md
       - Train:
           - Data and models: how-to/data-and-models.md
+          - From a table to a model: how-to/table-to-model.md
           - Language models: how-to/language-models.md
           - Vision-language models: how-to/vision-language.md
           - NER, multi-label, regression, seq2seq, speech and DPO: how-to/tasks.md

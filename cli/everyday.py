@@ -13,7 +13,7 @@ COMMANDS: Mapping[str, tuple[str, ...]] = {
     "init": ("--name", "--model", "--task", "--labels", "--global-rank", "--secure-aggregation", "--epsilon"),
     "site add": ("--folder", "--out"),
     "coordinator": ("--config",),
-    "worker": ("--join", "--data", "--model", "--yes", "--config", "--set"),
+    "worker": ("--join", "--data", "--model", "--teaches", "--yes", "--config", "--set"),
     "status": ("--identity", "--watch", "--more"),
     "chat": ("--system", "--max-new-tokens"),
     "predict": ("--out", "--set", "--compare"),

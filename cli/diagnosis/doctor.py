@@ -37,6 +37,7 @@ from raflora.cli.diagnosis.network import (
 )
 from raflora.cli.diagnosis.self_test import run_self_test
 from raflora.cli.joining.data_findings import show_data
+from raflora.cli.joining.worker_settings import Teaches
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import ExitCode
 from raflora.cli.support.formatting import split_labels
@@ -73,6 +74,7 @@ class DataOptions:
     """With --data: the federation's task. Default: sequence-classification with --labels, otherwise causal-lm."""
     labels: tuple[str, ...] = ()
     """With --data: the federation's model.labels, such as no,yes."""
+    teaches: Teaches = None
 
 
 async def doctor(
@@ -133,7 +135,8 @@ async def _check_data(checked: DataOptions, set_: tuple[str, ...]) -> None:
     model = ModelRequest(
         checked.model, "", task, labels, ("all-linear",), (), global_rank=1, seed=0, prefers_chat=is_chat
     )
-    await show_data(checked.data, model, set_)
+    teaches = (f"data.teaches={checked.teaches}",) if checked.teaches else ()
+    await show_data(checked.data, model, (*teaches, *set_))
 
 
 def _report(checks: list[Check], format: Format) -> int:

@@ -24,7 +24,7 @@ from raflora.cli.joining.lines import Line, for_output
 from raflora.cli.joining.max_length import record_choice, was_chosen
 from raflora.cli.joining.preview import consent_settings, review_lines
 from raflora.cli.joining.shared_noise import check_pinned_keys, is_new_consent
-from raflora.cli.joining.worker_settings import Settings, parse_overrides, worker_config, write_settings
+from raflora.cli.joining.worker_settings import Settings, Teaches, parse_overrides, worker_config, write_settings
 from raflora.cli.planning.probe import probe
 from raflora.cli.planning.probe_federation import handshake_from_coordinator
 from raflora.cli.results.loading import is_namespaced_hub_id
@@ -65,7 +65,7 @@ _FOLLOWING = {
     "data.train": ("data.one_hot", "data.group_by", "data.include"),
     "model.path": ("model.revision",),
 }  # void after a change
-_NEED_CONSENT = {"data.train", "model.path", "policy.min_organisations"}  # after any change
+_NEED_CONSENT = {"data.train", "data.teaches", "model.path", "policy.min_organisations"}  # after any change
 _NEED_CONSENT |= {
     "data.replace_identifiers",
     "data.public_values",
@@ -93,6 +93,7 @@ class JoinOptions:
     """With --join: skip the confirmation prompt."""
     epsilon: Annotated[float | None, Parameter(validator=Number(gte=0, lte=100))] = None
     """With --join: this site's privacy budget. Default: the one that a private federation proposes. 0: none."""
+    teaches: Teaches = None
 
 
 async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
@@ -112,6 +113,7 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
     given: Settings = {"data.train": str(joining.data)}
     given |= {} if "coordinator.join_token" in earlier else {_TOKEN_FILE: str(token_file)}
     given |= {"model.path": joining.model} if joining.model else {}
+    given |= {"data.teaches": joining.teaches} if joining.teaches else {}
     given |= {"rank": joining.rank} if joining.rank else {}
     given |= {_EPSILON: joining.epsilon} if joining.epsilon else {}
     given |= {_NO_BUDGET: True} if joining.epsilon == 0 and _EPSILON not in earlier else {}

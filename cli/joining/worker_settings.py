@@ -4,9 +4,10 @@ from collections.abc import Iterable
 from datetime import date, time
 from functools import reduce
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, Literal
 
 import tomlkit
+from cyclopts import Parameter
 
 from raflora.cli.support.roles import settings_of
 from raflora.cli.support.site_settings import flattened
@@ -18,6 +19,10 @@ from raflora.worker.config import WorkerConfig
 _HEADING = "Worker settings for one site. Run `raflora config worker --all` to list all settings."
 
 type Settings = dict[str, Any]  # by key, such as "data.train"
+Teaches = Annotated[
+    Literal["task", "facts"] | None,
+    Parameter(help="With --data: whether a language model learns a task, or facts by heart. Default: by the records."),
+]
 
 
 def worker_config(settings: Settings) -> WorkerConfig:

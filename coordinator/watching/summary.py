@@ -400,20 +400,21 @@ def _after_improvement(state: State, score: MainScore, verdict: Verdict, export:
     rounds = _exported_rounds(state)
     may_improve = verdict.trend is Trend.IMPROVING and not any(site_claims(state))  # a privacy budget is spent by now
     if trivial_answers(state):
-        longer = (f"If the data is sound, train for longer: `{verdict.command}`.",) * may_improve
+        how = f"`{verdict.command}`" if verdict.command else verdict.next_step
+        longer = (f"If the data is sound, train for longer: {how}.",) * may_improve
         checks = ("Each site can read the answers in its `comparison.html`. Do the questions lack needed facts?",)
         return Answer("Do not use this adapter yet", (*checks, *longer), "raflora data", True)
     if ended_too_early(state) and not state.is_stopped:
         return _train_longer(verdict, export)
     is_all_right = any(each.rules.metric == EXACT_MATCH and each.estimate.value >= 1 for each in answer_scores(state))
-    if may_improve and not is_all_right and not state.is_stopped:
+    if may_improve and not is_all_right and verdict.command and not state.is_stopped:
         details = (
             "The score was still improving. The sites must start their workers again.",
             f"Or keep it: `{export}`.",
         )
         return Answer("Train for more rounds", details, verdict.command)
-    if may_improve and state.is_stopped:
-        rounds += (f"The score was still improving. To go on, run `{verdict.command}` and start the workers again.",)
+    if may_improve and not is_all_right:
+        rounds += (f"The score was still improving. You can {verdict.next_step}, and start the workers again.",)
     if shown_score(state, score).has_not_improved:
         return Answer("Read its answers before using the adapter", rounds, export, True)
     return Answer("Export the adapter", rounds, export)
@@ -425,6 +426,8 @@ def _train_longer(verdict: Verdict, export: str) -> Answer:
         "More passes also teach it more of the records' names and numbers. The sites must start their workers again.",
         f"Or keep it: `{export}`.",
     )
+    if not verdict.command:
+        return Answer("Train for more passes", (f"{capitalized(verdict.next_step)}.", *details), export, True)
     return Answer("Train for more passes", details, verdict.command, True)
 
 

@@ -22,6 +22,7 @@ from raflora.coordinator.federation.scores import (
     are_comparable,
     counted_examples,
     counted_value,
+    reason_to_stop,
     rules_in_force,
     sites_in_score,
 )
@@ -271,6 +272,10 @@ def _course(state: State, metric: str, first: _Point, last: _Point) -> str:
 
 
 def _more_rounds(state: State) -> str:
+    if reason_to_stop(state.best, state.known_rules.stopping):  # added rounds would not open
+        return "restart the coordinator with a higher evaluation.patience and enough rounds"
+    if state.is_stopped and state.round < state.known_rules.num_rounds:
+        return "go on with `raflora resume`"
     if state.training and (passes := state.training.passes):
         # To match a run of twice the length, a continued run repeats the third that it has spent cooling down.
         added = passes + ceil(passes / 3) if state.training.decay == "cooldown" else max(1, passes // 2)
@@ -279,4 +284,4 @@ def _more_rounds(state: State) -> str:
 
 
 def _stop(state: State) -> str:
-    return f"stop with `raflora set rounds.num_rounds={state.round}`"
+    return "wait for the end" if state.is_stopped else "stop with `raflora stop`"

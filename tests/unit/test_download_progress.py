@@ -12,13 +12,13 @@ from raflora.worker.trainer.model.download_progress import logging_bar
 def test_only_a_slow_download_is_logged_and_no_byte_counts_twice(caplog, seconds, lines):
     now = 0.0
     bar = logging_bar("lab/tiny", lambda: now)
-    received, written = (bar(total=4_000_000, unit="B") for _ in range(2))
+    received, written = (bar(total=4 << 20, unit="B") for _ in range(2))
     files = bar(total=2)
     for _ in range(4):
         now += seconds
         files.update()
-        received.update(1_000_000)
-        written.update(1_000_000)
-    expected = [f"downloading lab/tiny: {done}.0 MB of 4.0 MB" for done in (2, 4)][:lines]
+        received.update(1 << 20)
+        written.update(1 << 20)
+    expected = [f"downloading lab/tiny: {done}.0 MiB of 4.0 MiB" for done in (2, 4)][:lines]
     assert [(each.levelno, each.message) for each in caplog.records] == [(logging.INFO, line) for line in expected]
     assert [after_event(ProgressLine(), {"event": line}).activity for line in expected] == expected
