@@ -410,6 +410,9 @@ class CoordinatorService:
             found.add(self.security.organisation_of(client.client_id))
             if len(found) == aggregation.min_organisations:
                 return ""
+        coming = map(self.security.organisation_of, self.counters.loading.preparing(state, self.engine.now))
+        if len(found.union(coming)) >= aggregation.min_organisations:
+            return ""
         return f"; {describe_too_few(len(found), aggregation.min_organisations, is_private=bool(aggregation.epsilon))}"
 
     def forecast(self) -> CollapseForecast:

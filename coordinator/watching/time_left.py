@@ -15,12 +15,14 @@ from raflora.coordinator.federation.transitions.audits import is_scorer
 from raflora.coordinator.manifest import Manifest, recipe_of
 from raflora.coordinator.watching.participation import Pace, pace_of, passes_in
 
-_RECORDS_PER_ANSWER = 2.0  # that are trained in the time in which one answer is generated
+_RECORDS_PER_ANSWER = 4.0  # that are trained in the time in which one answer is generated
 _RECORDS_PER_TEST = 1 / 3  # likewise for a forward pass
-_FINE_TUNING_PASSES = 2  # at a site without a local pass
+_FINE_TUNING_PASSES = 2
+_LOCAL_PASS_RECORDS = 1024  # from which a local pass is a single one
 _SCORED_MODELS = 2  # the best and the initial adapter
 _COMPARED_MODELS = 3  # the base model, the global adapter and the site's own
 _MAX_COMPARED = 200  # test records
+_SHOWN_PROMPTS = 20  # on a site's page of answers
 _MEASURED_ROUNDS = 5
 
 
@@ -55,7 +57,10 @@ def _scoring_records(state: State, config: CoordinatorConfig, client: Client) ->
 
 def _own_model_records(config: CoordinatorConfig, client: Client) -> float:
     task = config.model.task
-    passes = 1 if has_local_pass(task, recipe_of(config)) else _FINE_TUNING_PASSES
-    tests = _COMPARED_MODELS * min(client.profile.num_eval_examples, _MAX_COMPARED)
-    per_test = _RECORDS_PER_TEST + _RECORDS_PER_ANSWER * task_spec(task).writes_answers
-    return passes * client.profile.num_examples + tests * per_test
+    records = client.profile.num_examples
+    trained = _FINE_TUNING_PASSES * records
+    if has_local_pass(task, recipe_of(config)):
+        trained = min(trained, max(records, _LOCAL_PASS_RECORDS))
+    tests = min(client.profile.num_eval_examples, _MAX_COMPARED)
+    answers = (tests + min(tests, _SHOWN_PROMPTS)) * task_spec(task).writes_answers
+    return trained + _COMPARED_MODELS * (tests * _RECORDS_PER_TEST + answers * _RECORDS_PER_ANSWER)

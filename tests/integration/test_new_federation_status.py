@@ -50,10 +50,12 @@ async def test_a_site_is_known_from_the_moment_that_it_reads_the_terms(federatio
     async def status():
         return json.loads(await raflora("status --identity fed/operator --format json"))
 
-    await raflora("site add clinic --folder fed --out clinic.token")
-    assert (await status())["preparing"] == []
-    site = {"model.path": "model", "data.train": "a.csv", "coordinator.join_token_file": "clinic.token"}
-    await handshake_from_coordinator(worker_config(site | {"state_dir": "."}), 30)
+    for name in "cab":
+        await raflora(f"site add {name} --folder fed --out {name}.token")
+        assert "needs 3 organizations" in (await status())["explanation"]
+        site = {"model.path": "model", "data.train": "a.csv", "coordinator.join_token_file": f"{name}.token"}
+        await handshake_from_coordinator(worker_config(site | {"state_dir": "."}), 30)
     found = await status()
-    assert [each["name"] for each in found["preparing"]] == ["clinic"]
+    assert [each["name"] for each in found["preparing"]] == ["c", "a", "b"]
+    assert "needs 3 organizations" not in found["explanation"]
     assert found["summary"]["next_step"]["headline"] == "Wait while sites prepare"
