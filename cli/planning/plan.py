@@ -78,6 +78,10 @@ Quantization = Literal["none", "8bit", "4bit"]
 Data = Annotated[
     Path | None, Parameter(help="A site's records. Trains on a few of them, to give the whole time on this machine.")
 ]
+Overrides = Annotated[
+    tuple[str, ...],
+    Parameter(name="--set", help="A federation's setting, or with --data one of [data], as KEY=VALUE. Repeatable."),
+]
 
 
 @Parameter(name="*")
@@ -194,10 +198,7 @@ def plan(
     links: Bandwidth = Bandwidth(),
     promised: PrivacyOptions = PrivacyOptions(),
     offline: Annotated[bool, Parameter(help="Do not use the network for the model.")] = False,
-    set_: Annotated[
-        tuple[str, ...],
-        Parameter(name="--set", help="A federation's setting, or with --data one of [data], as KEY=VALUE. Repeatable."),
-    ] = (),
+    set_: Overrides = (),
     format: Format = "table",
 ) -> None:
     """Estimate the traffic, memory and time of a federation.
@@ -210,19 +211,14 @@ def plan(
     budget = _budget_of(worker, promised)
     subject = PlannedModel(**asdict(prompt_for_model())) if options.ask and not subject.model else subject
     options = replace(options, epsilon=budget.epsilon if budget and not federation else None)
-    of_site = tuple(each for each in set_ if each.lstrip().startswith("data."))
-    if of_site and not data:
-        raise ConfigError(f"--set {of_site[0]}: this describes a site's records; pass them with --data")
-    of_federation = tuple(each for each in set_ if each not in of_site)
+    of_federation, of_site = _divided(set_, has_data=data is not None)
     config = _planned_config(federation, subject, options, of_federation, offline=offline)
     model = subject.model or _local_model(config, federation)
     spec, base = _shapes(config, model, offline=offline)
     if budget is None and config.aggregation.epsilon:
         budget = PrivacyPolicy(epsilon=config.aggregation.epsilon)
     setting = replace(_setting_of(config, base, step, worker, speeds), is_private=budget is not None)
-    timings = (
-        _timings(config, [*_site_settings(config, data, model, step, offline=offline), *of_site]) if data else None
-    )
+    timings = _timings(config, _site_settings(config, data, model, step, offline=offline) + of_site) if data else None
     given = Census(
         sites, site, probe, examples, budget is not None, speeds.tokens_per_second, speeds.tokens or setting.tokens
     )
@@ -248,6 +244,14 @@ class _Extras:
     budget: PrivacyPolicy | None
     gpu: Gpu | None
     timings: Timings | None
+
+
+def _divided(overrides: tuple[str, ...], *, has_data: bool) -> tuple[tuple[str, ...], list[str]]:
+    """Return the federation's settings and those of a site's [data]. Raises ConfigError."""
+    of_site = [each for each in overrides if each.lstrip().startswith("data.")]
+    if of_site and not has_data:
+        raise ConfigError(f"--set {of_site[0]}: this describes a site's records; pass them with --data")
+    return tuple(each for each in overrides if each not in of_site), of_site
 
 
 def _planned_config(

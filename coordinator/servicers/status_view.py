@@ -76,14 +76,12 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
     opened = state.open
     here = [c for c in state.active_clients if not engine.is_unheard(c.client_id)]
     warnings = _warnings(service)
-    preparing = list(service.counters.loading.preparing(state, engine.now).items())
     status = pb.FederationStatus(
         federation=config.name,
         software_version=software_version(),
         phase=f"PHASE_{state.phase.name}",
         paused=state.is_paused,
         stopped=state.is_stopped,
-        preparing=[pb.PreparingSite(name=name, seconds=seconds) for name, seconds in preparing[:_MAX_LISTED]],
         has_finished=state.has_finished and not state.is_scoring,
         round=opened.number if opened and not state.exchange else state.round + (state.phase is not Phase.FINISHED),
         num_rounds=state.rules.num_rounds if state.rules else num_rounds_of(config),
@@ -120,10 +118,7 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         term=service.leadership.term if service.leadership else 0,
         standbys=service.leadership.others if service.leadership else 0,
     )
-    if opened is not None:
-        status.quorum = state.known_rules.quorum_of(len(opened.assignments)) if opened.kind is Kind.TRAIN else 0
-        status.deadline_seconds = max(0.0, opened.deadline_at - engine.now)
-        status.assignments.extend(_assignment(service, a) for a in opened.assignments)
+    _add_work_under_way(status, service)
     if state.best is not None:
         status.best.CopyFrom(_best(state.best, state))
     if (gains := gains_of(state.reported_gains.values())) is not None:
@@ -132,6 +127,17 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         _add_rounds(status, service, service.context.manifest)
     status.summary.CopyFrom(summary_message(state, config, status, service.context.manifest))
     return status
+
+
+def _add_work_under_way(status: pb.FederationStatus, service: CoordinatorService) -> None:
+    engine = service.engine
+    state = engine.state
+    preparing = list(service.counters.loading.preparing(state, engine.now).items())
+    status.preparing.extend(pb.PreparingSite(name=name, seconds=seconds) for name, seconds in preparing[:_MAX_LISTED])
+    if (opened := state.open) is not None:
+        status.quorum = state.known_rules.quorum_of(len(opened.assignments)) if opened.kind is Kind.TRAIN else 0
+        status.deadline_seconds = max(0.0, opened.deadline_at - engine.now)
+        status.assignments.extend(_assignment(service, a) for a in opened.assignments)
 
 
 def _site_gains(state: State) -> list[pb.SiteGain]:

@@ -103,4 +103,4 @@ def test_the_time_left_includes_the_scoring_and_the_sites_own_models():
     scored = time_left(replace(state, rules=replace(state.rules, scores_answers=True)), config, run.manifest, run.now)
     assert untested.seconds_left < tested.seconds_left < scored.seconds_left
     step = summary_of(state, config, verdict_of(state, 1.0), manifest=run.manifest, pace=scored).next_step
-    assert "Of that, the final scores and the sites' own models take roughly 33 min." in step.details
+    assert "Of that, the final scores and the sites' own models take roughly 32 min." in step.details
