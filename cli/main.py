@@ -13,7 +13,6 @@ Commands are registered by import path and loaded on use, so `raflora status` ne
 """
 
 import atexit
-import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -26,6 +25,7 @@ from raflora.cli.help_pages import asks_for_help, print_help
 from raflora.cli.support.errors import ExitCode, error_message, exit_code_of
 from raflora.cli.support.formatting import plain
 from raflora.common.errors import RafloraError
+from raflora.common.system.memory import skip_final_collection
 from raflora.common.version import software_version
 
 app = App(
@@ -97,7 +97,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code. `arguments` defaults to `sys.argv[1:]`."""
     tokens = sys.argv[1:] if arguments is None else list(arguments)
     _never_fail_on_encoding()
-    atexit.register(gc.freeze)  # or Python scans the libraries' objects for a second before it exits
+    atexit.register(skip_final_collection)
     try:
         if asks_for_help(app, tokens):
             print_help(app, tokens)

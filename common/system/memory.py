@@ -11,6 +11,7 @@ not affected.
 
 import ctypes
 import gc
+import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -42,6 +43,16 @@ def freeze_imports() -> None:
     """
     gc.collect()
     gc.freeze()
+
+
+def skip_final_collection() -> None:
+    """Keep Python from scanning the libraries' objects for a second before it exits. Register this with `atexit`.
+
+    Triton, which comes with PyPI's torch, would then report its uncollected objects as leaks, so stderr ends here.
+    """
+    gc.freeze()
+    if "triton" in sys.modules:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
 
 
 @contextmanager
