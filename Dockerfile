@@ -50,7 +50,7 @@ CMD ["coordinator", "--config", "/etc/raflora/federation.toml"]
 
 # --- the worker: torch is installed first, so that pip does not select a different build for the other packages
 FROM dependencies AS worker-dependencies
-ARG TORCH=torch==2.13.0
+ARG TORCH=torch==2.16.0
 ARG TORCH_INDEX=
 RUN pip install --quiet ${TORCH_INDEX:+--index-url "$TORCH_INDEX"} "$TORCH"
 RUN grep -v '^torch==' constraints.txt > /tmp/constraints.txt \

@@ -1,5 +1,5 @@
 # The targets that people and CI call. `make` lists them. They need only Python, make and git.
-# Ray and the pinned torch have no build for a newer Python than the one in .python-version.
+# Only Ray holds .python-version back: it has no build for a newer Python.
 PYTHON_VERSION := $(shell cat .python-version)
 PYTHON ?= python$(PYTHON_VERSION)
 VENV := .venv
@@ -75,7 +75,7 @@ nightly: setup  ## the tests that CI omits; resumes an interrupted run: make nig
 slow-tests: setup  ## move a run's slow tests to the longer tiers: make slow-tests RECORD=runs/tests/test-and-search.jsonl
 	$(BIN)/python tests/slow_tests.py $(or $(RECORD),$(RECORDS)/test.jsonl)
 
-test-versions: setup  ## the oldest and the newest libraries that pyproject.toml allows, each in its own environment, a few minutes
+test-versions: setup  ## the oldest and the newest libraries that pyproject.toml allows, and the torch of old GPUs, each in its own environment
 	$(BIN)/python tests/versions.py
 
 # In a folder of its own: transformers, accelerate and trl import it wherever they find it. Its build wants setuptools and torch.
@@ -185,5 +185,5 @@ compose-test:  ## build the images and run a federation of containers (needs Doc
 	tests/compose/run.sh
 
 clean:  ## remove .venv, .venv-rivals, caches and what runs left behind
-	rm -rf $(VENV) .venv-rivals .venv-deepspeed .venv-oldest .venv-newest .proto-tools .tools .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist runs site
+	rm -rf $(VENV) .venv-rivals .venv-deepspeed .venv-oldest .venv-newest .venv-old-gpu .proto-tools .tools .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist runs site
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -13,8 +13,8 @@
 #       environment: {RAFLORA__MODEL__DEVICE: cuda}
 #       deploy: {replicas: 1, resources: {reservations: {devices: [{driver: nvidia, device_ids: ["1"], capabilities: [gpu]}]}}}
 #
-# The default torch build works with current drivers. For a different build, set RAFLORA_TORCH (for example
-# torch==2.13.0+cu126) and RAFLORA_TORCH_INDEX (the wheel index URL that PyTorch's install page gives for that build).
+# The default torch build needs an RTX 20 or newer GPU, and driver 580 or newer. For an older one, set:
+#   RAFLORA_TORCH=torch==2.14.1 RAFLORA_TORCH_INDEX=https://download.pytorch.org/whl/cu126
 version: "3.8"
 
 services:

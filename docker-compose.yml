@@ -93,7 +93,7 @@ services:
       context: .
       target: worker
       args:
-        TORCH: ${RAFLORA_TORCH:-torch==2.13.0}
+        TORCH: ${RAFLORA_TORCH:-torch==2.16.0}
         TORCH_INDEX: ${RAFLORA_TORCH_INDEX:-}
     init: true
     cap_drop: [ALL]

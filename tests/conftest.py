@@ -22,6 +22,9 @@ pytest_plugins = ["tiers", "slow_tests"]
 # One CPU core per test process, and results that do not depend on the thread count. Set before torch is imported.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+# From httpx2 2.19, a download fails if the machine has set this to more than 24 days.
+os.environ["HF_HUB_ETAG_TIMEOUT"] = "3600"
+
 _STARTUP = Path(__file__).with_name("startup")
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), str(_STARTUP))))
 runpy.run_path(str(_STARTUP / "sitecustomize.py"))

@@ -1,8 +1,10 @@
-"""Test the dependency bounds of pyproject.toml: python tests/versions.py [oldest|newest ...]
+"""Test the dependency bounds of pyproject.toml: python tests/versions.py [oldest|newest|old-gpu ...]
 
-Each end gets a fresh environment, .venv-oldest or .venv-newest, with every library at its lower bound or at the newest
-version that pip finds. The model and training tests and a multi-process federation run there. Both use the pinned
-torch, because each build of it takes gigabytes.
+Each gets a fresh environment, such as .venv-oldest, where the model and training tests and a federation run.
+
+    oldest    every library at its lower bound, with the pinned torch
+    newest    the newest that pip finds, including torch, as an installation without constraints.txt gets them
+    old-gpu   the pinned libraries, with the torch that sites with CUDA 12.6 are advised to install
 """
 
 import re
@@ -11,6 +13,8 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
+
+from raflora.worker.device.hardware import CUDA_12_TORCH_VERSION
 
 ROOT = Path(__file__).resolve().parent.parent
 EXTRAS = ("worker", "demo", "quantized", "speech")
@@ -30,8 +34,8 @@ _LOWEST = re.compile(r"(?P<name>[A-Za-z0-9._-]+)(\[[a-z,]+\])?>=(?P<version>[0-9
 
 def main(ends: list[str]) -> int:
     """Tries each end, also after one has failed."""
-    failed = [end for end in ends or ["oldest", "newest"] if not tried(end)]
-    print(f"both ends work: {not failed}" if not failed else f"failed: {', '.join(failed)}")
+    failed = [end for end in ends or ["oldest", "newest", "old-gpu"] if not tried(end)]
+    print(f"failed: {', '.join(failed)}" if failed else "all work")
     return len(failed)
 
 
@@ -42,7 +46,7 @@ def tried(end: str) -> bool:
     subprocess.run([sys.executable, "-m", "venv", home], check=True)
     python = str(home / "bin/python")
     bounds = home / "bounds.txt"
-    bounds.write_text("\n".join([pinned("torch"), *(lowest() if end == "oldest" else [])]))
+    bounds.write_text("\n".join(constraints_of(end)))
     pip = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--constraint", str(bounds)]
     subprocess.run([*pip, "torch"], check=True)
     tools = [pinned(name) for name in ("pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "hypothesis")]
@@ -56,6 +60,16 @@ def tried(end: str) -> bool:
     return all([subprocess.run(command, cwd=ROOT, check=False).returncode == 0 for command in commands])
 
 
+def constraints_of(end: str) -> list[str]:
+    """The versions that pip must take."""
+    others = [line for line in pins() if not line.startswith("torch==")]
+    return {
+        "oldest": [pinned("torch"), *lowest()],
+        "newest": [],
+        "old-gpu": [f"torch=={CUDA_12_TORCH_VERSION}", *others],
+    }[end]
+
+
 def lowest() -> list[str]:
     """Every library that is asked for, at its lower bound."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
@@ -67,8 +81,12 @@ def lowest() -> list[str]:
 
 def pinned(name: str) -> str:
     """As constraints.txt has it."""
-    lines = (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
-    return next(line for line in lines if line.startswith(f"{name}=="))
+    return next(line for line in pins() if line.startswith(f"{name}=="))
+
+
+def pins() -> list[str]:
+    """The lines of constraints.txt."""
+    return (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
 
 
 if __name__ == "__main__":

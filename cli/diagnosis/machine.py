@@ -31,7 +31,7 @@ from raflora.worker.config import HUB_IDS, DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.columns.alignment import aligned
 from raflora.worker.data.loading import columns_of, sources_of
 from raflora.worker.data.source import Layout, Source
-from raflora.worker.device.hardware import UNTESTED_KINDS, GpuSystem, install_advice, l4t_release
+from raflora.worker.device.hardware import UNTESTED_KINDS, GpuSystem, install_advice, install_command, l4t_release
 from raflora.worker.distributed.accelerate_file import apply_launch_options
 from raflora.worker.distributed.launch import check_launch
 from raflora.worker.readers.folders import is_pattern
@@ -62,10 +62,7 @@ _READ_COLUMNS = (
 _MOST_JSON_BYTES = 16 << 20  # a .json file must be read completely to get its first record
 _WEIGHTS = "model.safetensors"
 _INDEX = "model.safetensors.index.json"
-_OTHER_GPUS = (
-    "Apple GPUs need PyPI's torch on macOS, and Intel GPUs need: "
-    "pip install --force-reinstall torch==2.13.0 --index-url https://download.pytorch.org/whl/xpu"
-)
+_OTHER_GPUS = f"Apple GPUs need PyPI's torch on macOS, and Intel GPUs need: {install_command('xpu')}"
 _OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 

@@ -9,7 +9,7 @@ from torch.utils.cpp_extension import include_paths, library_paths
 
 HERE = Path(__file__).resolve().parent
 NAME = "stand_in_gpu"
-CPU_BUILD = ".venv/bin/pip install --force-reinstall --no-deps torch==2.13.0 -i https://download.pytorch.org/whl/cpu"
+CPU_BUILD = ".venv/bin/pip install --force-reinstall --no-deps torch==2.16.0 -i https://download.pytorch.org/whl/cpu"
 
 
 def main() -> None:

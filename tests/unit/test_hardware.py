@@ -1,6 +1,7 @@
 """Decisions about GPUs, and the parts of GPU training that also run on a CPU."""
 
 import os
+import re
 import threading
 import time
 from collections import Counter
@@ -16,6 +17,8 @@ from tiny_models import LLAMA_ORDER, tiny_llama
 from raflora.worker.config import ModelConfig
 from raflora.worker.data.loading import LazyExamples
 from raflora.worker.device.hardware import (
+    CUDA_12_TORCH_VERSION,
+    TORCH_VERSION,
     GpuSystem,
     automatic_dtype,
     available_bytes_in,
@@ -42,12 +45,12 @@ GIB = 1 << 30
     [
         (GpuSystem((6, 1), 580), "pip", "cu126"),
         (GpuSystem((7, 0), 470), "upgrade the NVIDIA driver to 525", "cu126"),
-        (GpuSystem((7, 5), 580), "pip", "cu130"),
+        (GpuSystem((7, 5), 580), "pip", "cu132"),
         (GpuSystem((8, 6), 535), "pip", "cu126"),
-        (GpuSystem((12, 0), 570), "upgrade the NVIDIA driver to 580", "cu130"),
+        (GpuSystem((12, 0), 570), "upgrade the NVIDIA driver to 580", "cu132"),
         (GpuSystem((3, 7), 470), "no build", '"cpu"'),
         (GpuSystem(l4t=36), "this Jetson", "not supported"),
-        (GpuSystem(l4t=38), "pip", "cu130"),
+        (GpuSystem(l4t=38), "pip", "cu132"),
         (GpuSystem(is_amd=True), "install the ROCm build", "--index-url"),
     ],
 )
@@ -55,6 +58,19 @@ def test_the_advice_names_the_build_for_the_gpu_and_its_driver(system: GpuSystem
     advice = install_advice(system)
     assert advice.startswith(start)
     assert advice.endswith(end)
+
+
+def test_an_old_gpu_is_advised_the_last_torch_that_has_its_build() -> None:
+    assert "torch==2.14.1 " in install_advice(GpuSystem((6, 1), 580))
+    assert f"torch=={TORCH_VERSION} " in install_advice(GpuSystem((7, 5), 580))
+
+
+def test_every_install_line_names_a_tested_torch() -> None:
+    root = Path(__file__).parents[2]
+    files = ("constraints.txt", "Dockerfile", "README.md", "docker-compose*.yml", "docs/**/*.md", "examples/**/*.md")
+    lines = [line for pattern in files for path in root.glob(pattern) for line in path.read_text().splitlines()]
+    named = {("cu126" in line, version) for line in lines for version in re.findall(r"\btorch==([\d.]*\d)", line)}
+    assert named == {(False, TORCH_VERSION), (True, CUDA_12_TORCH_VERSION)}
 
 
 def test_a_gpu_avoids_emulated_bfloat16_and_private_float16() -> None:

@@ -14,7 +14,10 @@ HOST_RESERVE_BYTES = 3 << 29  # left to the trainer's heap and its cache of deco
 DRIVER_RESERVE_BYTES = 1 << 28  # left to the kernels and workspaces that the driver loads later
 _GPU_DEVICES = ("/dev/nvidiactl", "/dev/nvmap", "/dev/kfd", "/dev/dxg")  # NVIDIA, Jetson, AMD, WSL
 _AMPERE: Capability = (8, 0)
-_TORCH = "pip install --force-reinstall torch==2.13.0 --index-url https://download.pytorch.org/whl/"
+TORCH_VERSION = "2.16.0"
+CUDA_12_TORCH_VERSION = "2.14.1"  # the last release with a build for CUDA 12.6
+_CUDA_12 = "cu126"
+_CUDA_13 = "cu132"
 # From PYTORCH_RELEASES_CODE_CC in torch/cuda/__init__.py.
 _OLDEST_IN_CUDA_12 = (5, 0)
 _OLDEST_IN_CUDA_13 = (7, 5)
@@ -22,7 +25,6 @@ _NEEDS_CUDA_13 = (10, 0)
 _DRIVER_OF_CUDA_12 = 525
 _DRIVER_OF_CUDA_13 = 580
 _FIRST_L4T_OF_JETPACK_7 = 38
-OLDER_GPU_ADVICE = f"for an NVIDIA GPU before the RTX 20 series, or a driver before {_DRIVER_OF_CUDA_13}: {_TORCH}cu126"
 
 
 @dataclass(frozen=True)
@@ -35,11 +37,22 @@ class GpuSystem:
     is_amd: bool = False
 
 
+def install_command(build: str) -> str:
+    """Return the command that installs the tested torch in a build such as "xpu"."""
+    version = CUDA_12_TORCH_VERSION if build == _CUDA_12 else TORCH_VERSION
+    return f"pip install --force-reinstall torch=={version} --index-url https://download.pytorch.org/whl/{build}"
+
+
+OLDER_GPU_ADVICE = (
+    f"for an NVIDIA GPU before the RTX 20 series, or a driver before {_DRIVER_OF_CUDA_13}: {install_command(_CUDA_12)}"
+)
+
+
 def install_advice(system: GpuSystem) -> str:
     """Return what to install so that torch computes on this GPU."""
     if system.l4t:
         if system.l4t >= _FIRST_L4T_OF_JETPACK_7:
-            return f"{_TORCH}cu130"
+            return install_command(_CUDA_13)
         return (
             f"this Jetson runs L4T R{system.l4t} (JetPack 6 or older), for which there is no torch with GPU support "
             "for Python 3.14; an Orin needs JetPack 7.2, and Xavier, TX2 and the first Nano are not supported"
@@ -53,9 +66,9 @@ def install_advice(system: GpuSystem) -> str:
         return 'no build of torch supports this GPU; set model.device = "cpu"'
     has_old_driver = 0 < system.driver < _DRIVER_OF_CUDA_13
     is_cuda_12 = capability < _OLDEST_IN_CUDA_13 or (has_old_driver and capability < _NEEDS_CUDA_13)
-    build, driver = ("cu126", _DRIVER_OF_CUDA_12) if is_cuda_12 else ("cu130", _DRIVER_OF_CUDA_13)
+    build, driver = (_CUDA_12, _DRIVER_OF_CUDA_12) if is_cuda_12 else (_CUDA_13, _DRIVER_OF_CUDA_13)
     upgrade = f"upgrade the NVIDIA driver to {driver} or newer, then: " if 0 < system.driver < driver else ""
-    return f"{upgrade}{_TORCH}{build}"
+    return f"{upgrade}{install_command(build)}"
 
 
 def l4t_release(text: str) -> int:
