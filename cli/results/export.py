@@ -193,6 +193,9 @@ async def describe_export(folder: Path, connection: Connection, *, best: bool) -
     form = ExportOptions()
     header = await fetch_header(connection, status_pb2.FetchAdapterRequest(best=best))
     origin = await _fetch_origin(connection, header, form)
+    near = connection.identity or identity_folder()
+    base = BaseModelOptions(model=(near and local_base(near, origin)) or None)
+    origin, _ = _pinned(_with_base_name(origin, base), _checkpoint_of(origin, form, base))
     place = ModelLocation(folder.name, origin.base_model, form.merged)
     today = datetime.now(UTC).date()
     details = ExportDetails(origin.rank, origin.rank, header.scaling, "", place, "float32", software_version(), today)
@@ -311,11 +314,7 @@ def _write_folder(
     origin = published.origin
     gguf = _plan_gguf(origin, form, base) if form.for_ == _LLAMA_CPP else None
     checkpoint = gguf.checkpoint if gguf else _checkpoint_of(origin, form, base)
-    if base.model is not None:
-        named = _name_of(base.model, origin)
-        is_local = Path(base.model).expanduser().is_dir() and not is_namespaced_hub_id(named)
-        origin = replace(origin, base_model=named, has_local_base=is_local and origin.has_local_base)
-    origin, changed = _pinned(origin, checkpoint)
+    origin, changed = _pinned(_with_base_name(origin, base), checkpoint)
     published, layers = _with_checked_layers(replace(published, origin=origin), checkpoint, form)
     origin = published.origin
     with staged(folder) as staging:
@@ -412,6 +411,14 @@ def _write(
         exported_with=software_version(),
         made=datetime.now(UTC).date(),
     )
+
+
+def _with_base_name(origin: Origin, base: BaseModelOptions) -> Origin:
+    if base.model is None:
+        return origin
+    named = _name_of(base.model, origin)
+    is_local = Path(base.model).expanduser().is_dir() and not is_namespaced_hub_id(named)
+    return replace(origin, base_model=named, has_local_base=is_local and origin.has_local_base)
 
 
 def _name_of(model: str, origin: Origin) -> str:
