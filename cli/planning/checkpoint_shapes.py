@@ -49,6 +49,7 @@ _SIZES = (
     "num_key_value_heads",
     "vocab_size",
 )
+_HEADS = ("num_attention_heads", "num_heads", "n_heads", "n_head", "attention_heads", "encoder_attention_heads")
 _UNUSUAL = ("attention_bias", "mlp_bias", "quantization_config", "quantization", "auto_map")
 _UNTIED_BY_DEFAULT = families_in("llama mistral qwen2 qwen3")
 _TRANSPOSED = families_in("gpt2 gpt-sw3 imagegpt openai-gpt")  # their weights are [in, out]
@@ -90,6 +91,7 @@ def estimate_shapes(config: CoordinatorConfig, model: str) -> tuple[AdapterSpec,
         linear_parameters=sum(layer.out_features * layer.in_features for layer in quantizable),
         hidden_size=attention_widths(settings)[0],
         layers=_num_blocks(settings),
+        heads=config_number(settings, *_HEADS),
         vocabulary=config_number(settings, "vocab_size"),
         tokens=patches or config_number(settings, "max_source_positions"),
         dtype=str(settings.get("dtype") or settings.get("torch_dtype") or "float32"),

@@ -27,11 +27,19 @@ FRAMEWORK_BYTES = 600 << 20  # the CUDA context, library kernels and workspaces;
 
 # For its backward pass, a transformer layer saves the float32 inputs of its two norms, and about one value for each
 # row of its weights if these are cut into rows of the hidden size. That is 34 bytes per token and hidden unit for
-# LLaMA-8B in 16 bits, as in arXiv 2205.05198, section 4.1. The attention matrix is not kept (SDPA, flash).
+# LLaMA-8B in 16 bits, as in arXiv 2205.05198, section 4.1.
 _NORM_BYTES = 2 * FLOAT32_BYTES
 _USUAL_ROWS = 13  # per hidden unit
 _FEWEST_ROWS = 10  # this and the next are for mixtures of experts
 _MOST_ROWS = 32
+# transformers has no SDPA for these families, so each layer also saves its attention matrices: the float32 softmax,
+# and as much again for its 16-bit copy, a soft cap or dropout. Families with sparse attention are not listed.
+EAGER_FAMILIES = frozenset(
+    {"bloom", "convbert", "deberta", "deberta-v2", "flaubert", "fsmt", "gemma2", "gpt_neo", "gpt_neox_japanese"}
+    | {"gpt_oss", "granite_swa", "granitemoe_swa", "luke", "megatron-bert", "mimo_v2_flash", "mpnet", "mpt", "mvp"}
+    | {"nllb-moe", "openai-gpt", "rembert", "roformer", "switch_transformers", "vaultgemma", "xglm", "xlm", "xlnet"}
+)
+_ATTENTION_BYTES = 2 * FLOAT32_BYTES  # per head and pair of tokens
 _LOSS_COPIES = 3  # of whole logits: the log-softmax, its gradient and the logits'
 TILE_WORDS = 4096  # the width of the worker's tile of logits
 _TILE_BYTES = 14  # an allowance per entry
@@ -57,12 +65,13 @@ class BaseFacts:
     dtype: str = ""  # of the checkpoint
     model_type: str = ""
     is_estimated: bool = False  # these and the adapted layers were derived without building the model
+    heads: int = 0  # of a layer's attention
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any], where: str) -> Self:
         """Parse the "base" object written by `raflora spec`, ignoring keys of later versions. Raises ConfigError."""
         found: dict[str, Any] = {}
-        for name in ("parameters", "linear_parameters", "hidden_size", "layers", "vocabulary", "tokens"):
+        for name in ("parameters", "linear_parameters", "hidden_size", "layers", "heads", "vocabulary", "tokens"):
             value = fields.get(name, 0)
             if not isinstance(value, int) or isinstance(value, bool) or value < 0:
                 raise ConfigError(f"{where}: base.{name} is {value!r}; expected a non-negative integer")
@@ -212,10 +221,13 @@ def _activation_bytes(spec: AdapterSpec, rank: int, base: BaseFacts, setting: St
     """Estimate the peak of the activations in a step."""
     if not (base.hidden_size and base.layers):
         return 0
-    tokens = setting.micro_batch * (base.tokens or setting.tokens)
+    length = base.tokens or setting.tokens
+    tokens = setting.micro_batch * length
     each = DTYPE_BYTES[setting.dtype]
     rows = base.linear_parameters / (base.layers * base.hidden_size**2) or _USUAL_ROWS
     layer_bytes = round(base.hidden_size * (_NORM_BYTES + each * min(_MOST_ROWS, max(_FEWEST_ROWS, rows))))
+    if base.model_type in EAGER_FAMILIES:
+        layer_bytes += _ATTENTION_BYTES * base.heads * length
     saved = tokens * (base.layers * layer_bytes + _adapted_bytes(spec, rank, setting))
     logits = _logits_bytes(tokens, base, setting) if setting.is_language_model else 0
     if not setting.checkpoints_gradients:

@@ -16,6 +16,7 @@ from trl.kernels import chunked_logprob  # noqa: E402
 from raflora.cli.diagnosis.checks import Verdict  # noqa: E402
 from raflora.cli.diagnosis.self_test import run_self_test  # noqa: E402
 from raflora.worker.config import DataConfig, ModelConfig  # noqa: E402
+from raflora.worker.prediction.model import ExportedModel, load_for_inference  # noqa: E402
 from raflora.worker.trainer import accelerator  # noqa: E402
 from raflora.worker.trainer.model.adapter import load_model  # noqa: E402
 from raflora.worker.trainer.tasks.task import ModelError  # noqa: E402
@@ -49,6 +50,13 @@ def test_a_gpu_before_ampere_does_not_emulate_bfloat16_unasked(tmp_path: Path) -
     with capture_logs() as log:
         assert load_model(ModelConfig(path=config.path, dtype="bfloat16"), LLAMA_ORDER).dtype == torch.bfloat16
     assert "emulates bfloat16" in log[0]["event"]
+
+
+@pytest.mark.usefixtures("t4")
+def test_inference_widens_a_model_that_overflows_in_float16(tmp_path: Path) -> None:
+    path = in_bfloat16(tmp_path, scale=3e4)
+    merged = ExportedModel(ModelConfig(path=path), None, "", "causal-lm", (), ())
+    assert load_for_inference(merged, Path(path)).base.dtype == torch.float32
 
 
 @pytest.mark.usefixtures("t4")

@@ -77,7 +77,7 @@ def test_the_estimated_shapes_are_those_of_the_built_model(case: str, tmp_path: 
     assert found == expected
     assert count_parameters(spec, 4) == count_parameters(built.spec, 4)
     assert base.parameters == pytest.approx(built.base["parameters"], rel=0.01)
-    assert (base.layers, base.tokens) == (built.base["layers"], built.base["tokens"])
+    assert (base.layers, base.heads, base.tokens) == (built.base["layers"], built.base["heads"], built.base["tokens"])
 
 
 @pytest.mark.parametrize("family", ["gemma", "gemma2", "gemma3_text", "llama", "mistral", "qwen2", "qwen3", "smollm3"])

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -29,8 +29,9 @@ from raflora.worker.trainer.model.base_model import (
 )
 from raflora.worker.trainer.model.lora_dispatch import without_needless_imports
 from raflora.worker.trainer.model.merge import check_taken
-from raflora.worker.trainer.model.precision import with_gpu_dtype
+from raflora.worker.trainer.model.precision import load_without_overflow, with_gpu_dtype
 from raflora.worker.trainer.modes import is_quantized
+from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.task import ModelError
 
 _SHOWN = 5  # names in an error message
@@ -91,6 +92,20 @@ def load_for_inference(exported: ExportedModel, folder: Path, *, is_switchable: 
     device = device_of(exported.base)
     avoid_attention_plans()
     config = with_gpu_dtype(exported.base, folder, device, is_private=False)
+    load = partial(_loaded, exported=exported, folder=folder, is_switchable=is_switchable)
+    try:
+        return load_without_overflow(load, config, device, may_widen=exported.base.dtype == "auto")
+    except (RuntimeError, MemoryError) as error:
+        if not is_out_of_memory(error):
+            raise
+        raise ModelError(
+            f"{config.path}: does not fit into the memory of {device}; try --dtype bfloat16, which is slow on a GPU "
+            "before the RTX 30 series, or --device cpu"
+        ) from None
+
+
+def _loaded(config: ModelConfig, *, exported: ExportedModel, folder: Path, is_switchable: bool) -> InferenceModel:
+    device = device_of(config)
     dtype = "float32" if device.type == "cpu" and config.dtype == "auto" else config.dtype
     if task_spec(exported.task).target is Target.NUMBER and exported.base.dtype == "auto":
         dtype = "auto"  # which is float32 for a regression

@@ -97,7 +97,7 @@ def load_within_memory[Result](load: Callable[[], Result], *, lora_rank: int, de
     free_memory()
     raise OutOfMemory(
         f"the base model with LoRA of rank {lora_rank} does not fit into the memory of {device}{_memory_of(device)}; "
-        'set model.quantization = "4bit", model.dtype = "bfloat16", or a smaller rank, '
+        'set model.quantization = "4bit", model.dtype = "auto", or a smaller rank, '
         "or stop other processes that use this memory; `raflora probe` measures what fits, also with offloading"
     )
 

@@ -169,27 +169,37 @@ def _model_of(benchmark: Benchmark, folder: Path, device: str) -> Any:
     lm-eval's `peft=` option is not used: it truncates the vocabulary to the tokenizer's size, which changes every
     likelihood.
     """
+    import torch  # noqa: PLC0415
     from lm_eval.models.huggingface import HFLM  # noqa: PLC0415
     from peft import PeftModel  # noqa: PLC0415
     from transformers import AutoConfig, AutoTokenizer, GenerationConfig  # noqa: PLC0415
 
     from raflora.worker.trainer.model.base_model import emulates_bfloat16  # noqa: PLC0415
+    from raflora.worker.trainer.model.precision import load_without_overflow, with_gpu_dtype  # noqa: PLC0415
     from raflora.worker.trainer.model.targets import model_class  # noqa: PLC0415
     from raflora.worker.trainer.modes import is_quantized  # noqa: PLC0415
 
     fixed: dict[str, Any] = {"local_files_only": True, "trust_remote_code": False}
     layers = adapted_layers(benchmark.folder) if benchmark.base_model else []
     auto_class = model_class("causal-lm", AutoConfig.from_pretrained(folder, **fixed), layers)
-    model = auto_class.from_pretrained(folder, dtype=benchmark.dtype, use_safetensors=True, **fixed)
-    if benchmark.dtype == "auto" and device == "cpu" and not is_quantized(model) and emulates_bfloat16(model.device):
-        model = model.float()
-    if (record := record_in(benchmark.folder)) and record.answer_ends:
-        model.generation_config = GenerationConfig(eos_token_id=list(record.answer_ends.values()))  # type: ignore[no-untyped-call]
-    if benchmark.base_model:
-        model = PeftModel.from_pretrained(model, str(benchmark.folder), torch_device="cpu")  # the default is GPU 0
+
+    def load(config: ModelConfig) -> Any:
+        model = auto_class.from_pretrained(folder, dtype=config.dtype, use_safetensors=True, **fixed)
+        if config.dtype == "auto" and device == "cpu" and not is_quantized(model) and emulates_bfloat16(model.device):
+            model = model.float()
+        if (record := record_in(benchmark.folder)) and record.answer_ends:
+            model.generation_config = GenerationConfig(eos_token_id=list(record.answer_ends.values()))  # type: ignore[no-untyped-call]
+        if benchmark.base_model:
+            model = PeftModel.from_pretrained(model, str(benchmark.folder), torch_device="cpu")  # the default is GPU 0
+        return model.to(device)
+
+    place = torch.device(device)
+    wanted = ModelConfig.model_validate({"path": str(folder), "dtype": benchmark.dtype})
+    chosen = with_gpu_dtype(wanted, folder, place, is_private=False)
+    model = load_without_overflow(load, chosen, place, may_widen=wanted.dtype == "auto", live_of=lambda model: model)
     tokenizer = AutoTokenizer.from_pretrained(folder, **fixed)
     tokenizer.chat_template = chat_template_in(benchmark.folder) or tokenizer.chat_template
-    return HFLM(pretrained=model.to(device), tokenizer=tokenizer, batch_size=benchmark.batch_size)
+    return HFLM(pretrained=model, tokenizer=tokenizer, batch_size=benchmark.batch_size)
 
 
 def _knows(manager: Any, tasks: Sequence[str]) -> bool:

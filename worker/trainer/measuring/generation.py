@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 import structlog
 import torch
-from transformers import GenerationConfig, StoppingCriteria, StoppingCriteriaList
+from transformers import GenerationConfig, LogitsProcessor, LogitsProcessorList, StoppingCriteria, StoppingCriteriaList
 
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.attributes import override_attributes
@@ -22,7 +22,7 @@ from raflora.worker.trainer.model.shared_tokens import shared_tokens
 from raflora.worker.trainer.modes import computing_dtype, evaluation_mode
 from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.tasks.language.replies import Answer, AnswerReader
-from raflora.worker.trainer.tasks.task import longest_input
+from raflora.worker.trainer.tasks.task import ModelError, longest_input
 from raflora.worker.trainer.tasks.vision.processor import ImagePrompt, image_inputs
 
 Tokens = Sequence[int]
@@ -143,6 +143,7 @@ def generate_answers(
 
     A prompt that leaves no room for the answer is truncated on the left. `report` is called after every token and can
     abort generation by raising. Whatever is cut is counted in the log, as are the `references` that are too long.
+    Raises ModelError if the model's output is not finite.
     """
     tokenizer = writer.tokenizer
     max_new_tokens = writer.max_new_tokens
@@ -176,6 +177,7 @@ def generate_answers(
                     attention_mask=mask,
                     **image_inputs([prompts[n] for n in numbers], ids),
                     generation_config=settings,
+                    logits_processor=LogitsProcessorList([_FiniteLogits(model)]),
                     stopping_criteria=criteria,
                     synced_gpus=False,  # each process of a group has different prompts
                 )
@@ -219,6 +221,7 @@ def write_texts(
                 **options,
                 **collator.generating,
                 **_GREEDY,
+                logits_processor=LogitsProcessorList([_FiniteLogits(model)]),
                 stopping_criteria=StoppingCriteriaList([callback]),
                 synced_gpus=False,
             )
@@ -268,6 +271,21 @@ def _check_room(prompt: Tokens, room: int) -> None:
 def _warn_cut_prompts(lengths: Sequence[int], room: int) -> None:
     if num_cut := sum(length > room for length in lengths):
         log.warning("prompts too long for the model", start_cut_off=num_cut, of=len(lengths), max_tokens=room)
+
+
+class _FiniteLogits(LogitsProcessor):
+    """Raises ModelError for logits without a finite maximum, of which greedy decoding would take the first token."""
+
+    def __init__(self, model: LanguageModel) -> None:
+        self._model = model
+
+    def __call__(self, input_ids: torch.LongTensor, scores: torch.FloatTensor) -> torch.FloatTensor:  # noqa: ARG002
+        """Return the scores. A suppressed token's may be -inf."""
+        if not scores.amax(dim=-1).isfinite().all():
+            dtype = computing_dtype(self._model.live)
+            advice = "; choose float32 as model.dtype or --dtype" if dtype == torch.float16 else ""
+            raise ModelError(f"the model's output is not finite in {dtype}{advice}")
+        return scores
 
 
 class _TokenCallback(StoppingCriteria):

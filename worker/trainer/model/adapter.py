@@ -36,7 +36,6 @@ from raflora.worker.trainer.distributed.fsdp import Sharding, check_shardable, s
 from raflora.worker.trainer.model.base_model import (
     device_of,
     digest_of_weights,
-    emulates_bfloat16,
     load_base,
     remembered_digest,
     resolve_folder,
@@ -49,7 +48,7 @@ from raflora.worker.trainer.model.frozen_states import FrozenStates
 from raflora.worker.trainer.model.host_factors import HostFactor
 from raflora.worker.trainer.model.lora_dispatch import without_needless_imports
 from raflora.worker.trainer.model.placement import place_offloaded
-from raflora.worker.trainer.model.precision import overflows, with_gpu_dtype
+from raflora.worker.trainer.model.precision import load_without_overflow, with_gpu_dtype
 from raflora.worker.trainer.model.remainder import add_remainder
 from raflora.worker.trainer.model.shared_tokens import shared_tokens
 from raflora.worker.trainer.model.targets import is_transposed, resolve_heads, resolve_targets, unreached_by_text
@@ -169,18 +168,11 @@ def load_model(
     if is_private and config.offload in ("optimizer", "blocks"):
         log.info("the optimizer is not offloaded", why="a privacy budget clips each example's gradient on the GPU")
     adapt = partial(_adapted, order=order, placement=division or parts, folder=folder, digest=digest)
+    chosen = with_gpu_dtype(config, folder, device, is_private=is_private)
     with failing_in_time(device.type, mapped_bytes=sum(path.stat().st_size for path in weight_files(folder))):
-        model = adapt(with_gpu_dtype(config, folder, device, is_private=is_private))
-    # A sharded model computes only together with the other processes.
-    if device.type == "cpu" or model.dtype != torch.float16 or division or not overflows(model.live, device):
-        return model
-    if config.dtype != "auto":
-        raise ModelError(f'{config.path}: this model overflows in float16; set model.dtype = "auto" or "float32"')
-    wider = "float32" if emulates_bfloat16(device) else "bfloat16"
-    log.warning("this model overflows in float16", computes_in=wider)
-    del model
-    free_memory()
-    return adapt(config.model_copy(update={"dtype": wider}))
+        if division:  # a sharded model computes only together with the other processes
+            return adapt(chosen)
+        return load_without_overflow(adapt, chosen, device, may_widen=config.dtype == "auto")
 
 
 def _adapted(

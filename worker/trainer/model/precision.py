@@ -1,20 +1,23 @@
 """The dtype in which a GPU computes, and the check that a model does not overflow in float16."""
 
 import json
+from collections.abc import Callable
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
 import structlog
 import torch
+from peft import PeftModel
 from safetensors import SafetensorError, safe_open
 from transformers import MODEL_MAPPING, AutoConfig
 
 from raflora.worker.config import ModelConfig
 from raflora.worker.device.hardware import automatic_dtype
 from raflora.worker.trainer.model.base_model import emulates_bfloat16, weight_files
-from raflora.worker.trainer.modes import evaluation_mode
-from raflora.worker.trainer.out_of_memory import is_out_of_memory
-from raflora.worker.trainer.tasks.task import longest_input, num_embeddings
+from raflora.worker.trainer.modes import computing_dtype, evaluation_mode
+from raflora.worker.trainer.out_of_memory import free_memory, is_out_of_memory
+from raflora.worker.trainer.tasks.task import ModelError, longest_input, num_embeddings
 
 _DTYPES = {"BF16": "bfloat16", "F16": "float16", "F32": "float32"}  # by their codes in safetensors
 _TRIED_TOKENS = 16
@@ -40,16 +43,43 @@ def with_gpu_dtype(config: ModelConfig, folder: Path, device: torch.device, *, i
     return config.model_copy(update={"dtype": dtype})
 
 
+def load_without_overflow[Model](
+    load: Callable[[ModelConfig], Model],
+    config: ModelConfig,
+    device: torch.device,
+    *,
+    may_widen: bool,
+    live_of: Callable[[Model], Any] = attrgetter("live"),
+) -> Model:
+    """Return `load(config)`, or load it again in a wider dtype if it overflows in float16.
+
+    Without `may_widen`, as when a user asked for float16, an overflow raises ModelError.
+    """
+    model = load(config)
+    if computing_dtype(live_of(model)) != torch.float16 or not overflows(live_of(model), device):
+        return model
+    if not may_widen:
+        raise ModelError(
+            f'{config.path}: this model overflows in float16; choose "auto" or "float32" as model.dtype or --dtype'
+        )
+    wider = "float32" if emulates_bfloat16(device) else "bfloat16"
+    log.warning("this model overflows in float16", computes_in=wider)
+    del model
+    free_memory()
+    return load(config.model_copy(update={"dtype": wider}))
+
+
 def overflows(live: Any, device: torch.device) -> bool:
     """Return whether the model's output for a test input is not finite, as Gemma 3's is in float16."""
+    base = live.get_base_model() if isinstance(live, PeftModel) else live
     try:
         with evaluation_mode(live):
-            inputs = {name: value.to(device) for name, value in sample_input(live.get_base_model()).items()}
+            inputs = {name: value.to(device) for name, value in sample_input(base).items()}
             return bool(inputs) and not bool(live(**inputs).logits.isfinite().all())
     except (AttributeError, TypeError, ValueError, IndexError, RuntimeError) as error:
         if is_out_of_memory(error):
             raise
-        # The model may need another input than this guess. Training then reports an overflow.
+        # The model may need another input than this guess. Its first real input then shows an overflow.
         log.warning("float16 could not be checked for overflow", why=str(error).partition("\n")[0])
         return False
 

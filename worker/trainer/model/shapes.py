@@ -92,6 +92,7 @@ def base_facts(base: Any, task: str = "") -> Mapping[str, int | str]:
         "linear_parameters": sum(layer.weight.numel() for layer in layers),
         "hidden_size": _number(settings, "hidden_size"),
         "layers": _number(settings, "num_hidden_layers") + _decoder_layers(base),
+        "heads": _number(settings, "num_attention_heads"),
         "vocabulary": _number(settings, "vocab_size"),
         "tokens": _patches_of(base.config) or _number(base.config, "max_source_positions"),
     }

@@ -48,7 +48,7 @@ from raflora.worker.data.site.record_keys import KeyedRow, dialogue_of, text_dig
 from raflora.worker.data.site.summary import TextLengths
 from raflora.worker.readers.documents import is_document
 from raflora.worker.readers.rows import DataError, Row, by_file
-from raflora.worker.trainer.modes import evaluation_mode
+from raflora.worker.trainer.modes import computing_device, computing_dtype, evaluation_mode
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.language.asked_facts import asked_facts
 from raflora.worker.trainer.tasks.language.chat_templates import printed_date
@@ -378,7 +378,7 @@ def _packed(examples: Iterable[Example], max_length: int) -> Iterator[Example]:
 def checked_limits(model: Any, tokenizer: Any, config: DataConfig) -> Limits:
     """Set the model up for training, and return its limits. Raises ModelError if it cannot be trained."""
     pad_with_eos(tokenizer, model.config)  # padding is on the right, where it affects neither attention nor the loss
-    choose_kernels()
+    choose_kernels(computing_device(model), computing_dtype(model))
     if model.device.type != "meta":  # a meta model cannot compute; the check runs when the weights are loaded
         _check_model(model, config)
     most, name = length_limit(config.max_length, tokenizer, model)

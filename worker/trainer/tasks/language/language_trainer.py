@@ -1,8 +1,8 @@
 """trl's SFTTrainer with exact gradient accumulation, and its collator.
 
 The loss is the mean over all target tokens of a batch, regardless of the number of micro-batches. Large logit tensors
-are never materialized. On a GPU, trl's fused head computes each token's log-probability from the hidden states. On a
-CPU it would score every prompt and padding token, twice, so logit_tiles.py scores the targets instead.
+are never materialized. With Triton, trl's fused head computes each token's log-probability from the hidden states.
+Without it, as on a CPU, it would score every prompt and padding token twice, so logit_tiles.py scores the targets.
 No telemetry is sent, and the model is restored afterwards.
 """
 
@@ -22,6 +22,7 @@ from trl.trainer import utils as trl_utils
 from trl.trainer.sft_config import SFTConfig
 from trl.trainer.sft_trainer import DataCollatorForLanguageModeling, SFTTrainer
 
+from raflora.worker.trainer.model.base_model import emulates_bfloat16
 from raflora.worker.trainer.tasks.language.logit_tiles import (
     LOGIT_BYTES,
     MAX_LOGITS_BYTES,
@@ -33,7 +34,6 @@ from raflora.worker.trainer.tasks.language.logit_tiles import (
 from raflora.worker.trainer.tasks.task import IGNORE_INDEX
 from raflora.worker.trainer.tasks.trainers import OneDevice
 
-TILED_DEVICES = ("cpu",)
 # The width of a tile of logits. With trl's 32,768, the backward pass of an 8B model copies 537 MB of its output layer
 # to float32, except on CUDA with a recent torch.
 TILE_WORDS = trl_utils._CHUNKED_LOGPROB_CHUNK_SIZE = 4096
@@ -171,7 +171,7 @@ class LanguageTrainer(SFTTrainer):
 
     @property
     def _uses_fused_head(self) -> bool:
-        return is_sharded(self._base) or self.args.device.type not in TILED_DEVICES
+        return is_sharded(self._base) or has_triton(self.args.device)
 
     def close(self) -> None:
         """Restore the model to its state before this trainer was created."""
@@ -186,11 +186,20 @@ def needs_fused_head(device: torch.device, num_logits: int) -> bool:
     return device.type != "cpu" or num_logits * LOGIT_BYTES > MAX_LOGITS_BYTES
 
 
-def choose_kernels() -> None:
-    """Make trl compute the head with plain torch if Triton, its default on a GPU, cannot start.
+def has_triton(device: torch.device) -> bool:
+    """Return whether trl's fused head runs its Triton kernels on the device."""
+    return bool(chunked_logprob._use_triton(device))
+
+
+def choose_kernels(device: torch.device, dtype: torch.dtype) -> None:
+    """Keep trl from kernels that cannot run for a model on this device.
 
     Triton compiles its kernel launchers, which needs a C compiler and the Python headers on this machine.
     """
+    if device.type in ("cuda", "xpu") and dtype == torch.bfloat16 and emulates_bfloat16(device):
+        disable_triton()
+        # For DPO, DP-SGD and a sharded model. torch refuses the float32 product of bfloat16 matrices on such a GPU.
+        chunked_logprob._MM_OUT_DTYPE_DEVICES = ()
     headers = Path(sysconfig.get_path("include"), "Python.h")
     if not (shutil.which("gcc") or shutil.which("clang")) or not headers.is_file():
         disable_triton()

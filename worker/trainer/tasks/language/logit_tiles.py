@@ -20,7 +20,10 @@ from raflora.worker.trainer.tasks.task import IGNORE_INDEX
 LOGIT_BYTES = 4  # losses are computed in float32
 # The most logits at once. A loss and its gradient take a few times as much.
 MAX_LOGITS_BYTES = 256 << 20
+# A GPU reads the whole head for each tile, so a large batch gets as many logits at once as with trl's fused head.
 GPU_TILE_BYTES = 16 << 20
+_GPU_TILE_BYTES_PER_TOKEN = 16 << 10
+_MAX_GPU_TILE_BYTES = 64 << 20
 CPU_TILE_TOKENS = 128  # more are no faster
 
 type Inputs = Mapping[str, torch.Tensor]  # a batch with its `labels`
@@ -57,7 +60,7 @@ def summed_over_targets(live: Any, inputs: Inputs, loss_of: TileLoss) -> torch.T
     head = base.get_output_embeddings()
     tokens = inputs["input_ids"]
     forward = partial(live, **{name: inputs[name] for name in inputs if name != "labels"}, use_cache=False)
-    height = _tile_height(LOGIT_BYTES * base.config.get_text_config().vocab_size, is_cpu=tokens.is_cpu)
+    height = _tile_height(LOGIT_BYTES * base.config.get_text_config().vocab_size, tokens)
     with head_on_targets(base, inputs["labels"]) as targets:
         if is_sharded(base) or targets.shape[1] - 1 <= height:
             return loss_of(forward().logits[0, :-1].float(), slice(None))
@@ -104,8 +107,11 @@ def _targets_of(inputs: Inputs) -> torch.Tensor:
     return labels[labels != IGNORE_INDEX]
 
 
-def _tile_height(row_bytes: int, *, is_cpu: bool) -> int:
-    return max(1, min(CPU_TILE_TOKENS, MAX_LOGITS_BYTES // row_bytes) if is_cpu else GPU_TILE_BYTES // row_bytes)
+def _tile_height(row_bytes: int, tokens: torch.Tensor) -> int:
+    if tokens.is_cpu:
+        return max(1, min(CPU_TILE_TOKENS, MAX_LOGITS_BYTES // row_bytes))
+    tile_bytes = min(_MAX_GPU_TILE_BYTES, max(GPU_TILE_BYTES, _GPU_TILE_BYTES_PER_TOKEN * tokens.numel()))
+    return max(1, tile_bytes // row_bytes)
 
 
 def _states_before_head(base: Any, forward: Callable[[], Any]) -> tuple[torch.Tensor, Any]:
