@@ -65,6 +65,7 @@ RUN pip install --quiet --no-deps . && pip uninstall --quiet --yes pip
 
 FROM base AS worker
 COPY --from=worker-build /opt/raflora /opt/raflora
-ENV HF_HOME=/state/huggingface
+# `docker run --user` may give an ID that the image does not know, which has neither a name nor a home.
+ENV HOME=/state USER=raflora HF_HOME=/state/huggingface
 HEALTHCHECK --interval=30s --timeout=30s --start-period=120s --retries=3 CMD ["raflora", "health", "--worker", "/state/worker-state"]
 CMD ["worker", "--config", "/etc/raflora/worker.toml"]
