@@ -34,6 +34,7 @@ class Browser:
         flags = [*_FLAGS, f"--user-data-dir={profile}", *(["--no-sandbox"] if os.geteuid() == 0 else [])]
         wanted = {
             "browserName": "chrome",
+            "acceptInsecureCerts": True,  # as after a user has accepted the federation's own CA
             "goog:chromeOptions": {"args": flags},
             "goog:loggingPrefs": {"browser": "ALL"},
         }
@@ -85,6 +86,10 @@ class Browser:
     def tell(self, command: str, **parameters: Any) -> Any:
         """Send a Chrome DevTools Protocol command."""
         return self._call("POST", f"{self._session}/goog/cdp/execute", {"cmd": command, "params": parameters})
+
+    def save_downloads_in(self, folder: Path) -> None:
+        """Choose the folder of later downloads."""
+        self.tell("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(folder))
 
     def complaints(self) -> list[str]:
         """Return the console errors since the last call."""

@@ -2,6 +2,7 @@
 
 import math
 import subprocess
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -47,9 +48,10 @@ class PageProcess:
 
 
 @contextmanager
-def web(coordinator: str, *flags: str) -> Iterator[PageProcess]:
-    """Run the web dashboard for this coordinator."""
-    command = [*without_torch("raflora.cli.main"), "web", "--coordinator", coordinator, "--listen", "127.0.0.1:0"]
+def web(coordinator: str, *flags: str, is_forked: bool = True) -> Iterator[PageProcess]:
+    """Run the web dashboard for this coordinator. Only a process that is not forked can be suspended."""
+    program = without_torch("raflora.cli.main") if is_forked else [sys.executable, "-m", "raflora.cli.main"]
+    command = [*program, "web", "--coordinator", coordinator, "--listen", "127.0.0.1:0"]
     process = subprocess.Popen([*command, *flags], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     try:
         assert process.stdout is not None

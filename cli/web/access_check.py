@@ -10,8 +10,9 @@ import ipaddress
 from dataclasses import dataclass, field
 from enum import Enum
 from hashlib import sha256
-from http.cookies import CookieError, SimpleCookie
 from urllib.parse import urlsplit
+
+from starlette.requests import cookie_parser
 
 
 class Verdict(Enum):
@@ -56,7 +57,8 @@ class AccessCheck:
             return Verdict.STRANGER
         if self.token and _same(asking.token, self.token):
             return Verdict.TAKE_THE_COOKIE  # even if logged in: the redirect removes the token from the address bar
-        is_known = not self.token or _same(_cookie_in(asking.cookies, self.cookie), self.token)
+        # SimpleCookie would stop at a malformed cookie, which any other program on this host may have set.
+        is_known = not self.token or _same(cookie_parser(asking.cookies).get(self.cookie, ""), self.token)
         return Verdict.COME_IN if is_known else Verdict.LOG_IN
 
 
@@ -74,14 +76,6 @@ def _is_address(host: str) -> bool:
     except ValueError:
         return False
     return True
-
-
-def _cookie_in(cookies: str, name: str) -> str:
-    try:
-        found = SimpleCookie(cookies).get(name)
-    except CookieError:
-        return ""
-    return found.value if found else ""
 
 
 def _same(given: str, known: str) -> bool:

@@ -1,7 +1,8 @@
 """Adapter downloads: the output of `raflora export`, zipped.
 
-A page only describes the adapter. Each download is an export of its own, which the coordinator records in its action
-log. Both run in a subprocess so that the server stays small: an export needs numpy and holds the whole adapter.
+A page only describes the adapter. Each download is an export of its own, of what is the latest or the best adapter at
+that moment, and the coordinator records it in its action log. Both run in a subprocess so that the server stays small:
+an export needs numpy and holds the whole adapter.
 """
 
 import json
@@ -10,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 import zipfile
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from threading import Lock
 from typing import IO, Any
@@ -33,6 +34,8 @@ class ExportedAdapter:
     digest: str  # of the exported global adapter
     folder: str  # the top-level folder in the archive
     report: dict[str, Any]  # the output of `raflora export --format json`
+    is_best: bool = False  # offered as the best adapter, and not as the latest
+    edition: str = ""  # of the status in which it was described
 
     @property
     def load(self) -> list[str]:
@@ -53,48 +56,48 @@ class ExportCache:
         self._lock = Lock()
         self._exporting = Lock()
         self._folder = tempfile.TemporaryDirectory(prefix="raflora-web-")
-        self._exports: dict[str, ExportedAdapter] = {}  # by digest of the global adapter
-        self._unevaluated: set[str] = set()  # described before the evaluation, which changes the warnings
+        self._exports: dict[tuple[str, bool], ExportedAdapter] = {}  # by the global adapter's digest and `is_best`
 
-    def kept(self, digest: str) -> ExportedAdapter | None:
+    def kept(self, digest: str, *, best: bool = False) -> ExportedAdapter | None:
         """Return the cached description of an adapter, or None if it was never described or has been evicted."""
-        return self._exports.get(digest)
+        return self._exports.get((digest, best))
 
-    def export(self, digest: str, federation: str, *, best: bool, is_evaluated: bool = True) -> ExportedAdapter:
-        """Offer an adapter for download and return its description. Concurrent callers wait for the same one.
+    def export(self, digest: str, federation: str, *, best: bool, edition: str = "") -> ExportedAdapter:
+        """Offer an adapter for download and return its description, which holds until the `edition` changes.
 
-        If a newer adapter was published in the meantime, the newer one is described and cached under its own digest.
-        Raises ExportFailed if that fails or times out.
+        Concurrent callers wait for the same one. If a newer adapter was published in the meantime, the newer one is
+        described and cached under its own digest. Raises ExportFailed if that fails or times out.
         """
         with self._lock:
-            if digest in self._exports and not (is_evaluated and digest in self._unevaluated):
-                return self._exports[digest]
+            if (known := self.kept(digest, best=best)) and known.edition == edition:
+                return known
             name = re.sub(r"[^A-Za-z0-9_-]", "_", federation)
             report = self._run("raflora.cli.web.describe", f"{self._folder.name}/{name}", *["--best"] * best)
-            offer = ExportedAdapter(report["adapter_digest"] or digest, name, report)
-            self._exports.pop(offer.digest, None)
-            self._exports[offer.digest] = offer
-            is_final = is_evaluated and offer.digest == digest
-            (self._unevaluated.discard if is_final else self._unevaluated.add)(offer.digest)
+            offer = ExportedAdapter(report["adapter_digest"] or digest, name, report, best, edition)
+            self._exports.pop((offer.digest, best), None)
+            self._exports[offer.digest, best] = offer
             for old in list(self._exports)[:-_MAX_EXPORTS]:
                 del self._exports[old]
             return offer
 
-    def download(self, offer: ExportedAdapter) -> IO[bytes]:
-        """Export the adapter, one at a time, and return its open archive. Raises ExportFailed."""
-        which = ["--round", str(number)] if (number := offer.report["round"]) else ["--initial"]
+    def download(self, offer: ExportedAdapter) -> tuple[str, IO[bytes]]:
+        """Export what is now in the offer's place, one at a time, and return the archive's name and open file.
+
+        A rollback may have discarded the offered round since. Raises ExportFailed.
+        """
+        which = ["--best"] if offer.is_best else ["--round", "0"]
         with self._exporting, tempfile.TemporaryDirectory(dir=self._folder.name) as inner:
             folder = Path(inner) / offer.folder
             try:
-                self._run("raflora.cli.main", "export", str(folder), "--format", "json", *which)
+                report = self._run("raflora.cli.main", "export", str(folder), "--format", "json", *which)
             except ExportFailed as error:  # a browser cannot add a flag
-                command = f"run: raflora export FOLDER {' '.join(which)} --accept"
-                raise ExportFailed(str(error).replace("add --accept", command)) from None
+                command = rf"run `raflora export FOLDER {' '.join(which)} \1`"
+                raise ExportFailed(re.sub(r"add (--accept \S+(?: --accept \S+)*)", command, str(error))) from None
             # Weights compress poorly, so the archive is not compressed.
-            with zipfile.ZipFile(path := Path(inner) / offer.name, "w") as archive:
+            with zipfile.ZipFile(path := Path(inner) / replace(offer, report=report).name, "w") as archive:
                 for part in sorted(folder.rglob("*")):
                     archive.write(part, part.relative_to(inner))
-            return path.open("rb")
+            return path.name, path.open("rb")
 
     def close(self) -> None:
         """Delete the temporary folder."""
@@ -122,6 +125,8 @@ class ExportCache:
         tls = self._source.tls
         if tls is None:
             return ["--coordinator", self._source.address, "--insecure"]
+        if self._source.identity:  # which also leads to the operator's copy of the base model
+            return ["--coordinator", self._source.address, "--identity", self._source.identity]
         files = {"--ca-file": tls.ca_file, "--certificate-file": tls.certificate_file, "--key-file": tls.key_file}
         given = [str(word) for flag, path in files.items() if path for word in (flag, path)]
         return ["--coordinator", self._source.address, *given]

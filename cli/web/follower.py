@@ -43,6 +43,7 @@ class CoordinatorEndpoint:
 
     address: str
     tls: Tls | None  # None to connect without TLS
+    identity: str = ""  # the folder that holds the files of `tls`, if one does
 
 
 @dataclass

@@ -7,6 +7,7 @@ the dashboard only renders them as text.
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
+from hashlib import sha256
 from typing import Any
 
 from raflora.cli.reports.metrics_text import baseline_verdict, text_of
@@ -43,6 +44,7 @@ def build_overview(status: pb.FederationStatus) -> dict[str, Any]:
         "held_rank": {"rank": held.rank, "sentence": held.sentence} if (held := status.held_rank).rank else None,
         "manifest_digest": status.manifest_digest,
         "adapter_digest": status.adapter_digest,
+        "adapter_edition": adapter_edition(status),
         "version": status.software_version,
         "outdated": named(status.outdated_clients),
         "security": status.security,
@@ -81,6 +83,15 @@ def build_overview(status: pb.FederationStatus) -> dict[str, Any]:
         "disk_free_bytes": status.disk_free_bytes,
         "uptime_seconds": json_number(status.uptime_seconds),
     }
+
+
+def adapter_edition(status: pb.FederationStatus) -> str:
+    """Return a word that changes with the adapters on offer, and with their scores, tests and findings."""
+    summary = status.summary
+    messages = (status.last_round, status.best, summary.protection, *status.changes[-1:])
+    facts = (status.adapter_digest, status.has_finished, summary.next_step.headline)
+    parts = (repr(facts).encode(), *(each.SerializeToString(deterministic=True) for each in messages))
+    return sha256(b"".join(parts)).hexdigest()[:16]
 
 
 def verdict_of(status: pb.FederationStatus, conditions: Sequence[str]) -> Mapping[str, str]:

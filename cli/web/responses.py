@@ -24,10 +24,11 @@ from starlette.routing import Route
 from raflora.cli.reports.data_text import data_text_of
 from raflora.cli.web.access_check import AccessCheck, BrowserRequest, Verdict, host_of
 from raflora.cli.web.adapters import ExportCache, ExportFailed
+from raflora.cli.web.commands import CommandFlags
 from raflora.cli.web.curves import json_number
 from raflora.cli.web.follower import DashboardState
 from raflora.cli.web.history import Total
-from raflora.cli.web.overview import build_overview
+from raflora.cli.web.overview import adapter_edition, build_overview
 from raflora.v1 import status_pb2 as pb
 
 _FILES = Path(__file__).with_name("page")
@@ -54,9 +55,12 @@ Query = Mapping[str, str]
 class Dashboard:
     """The dashboard's routes. Each version of a response is built once, for any number of browsers."""
 
-    def __init__(self, board: DashboardState, adapters: ExportCache, *, url: str, token: str) -> None:
+    def __init__(
+        self, board: DashboardState, adapters: ExportCache, flags: CommandFlags, *, url: str, token: str
+    ) -> None:
         self._board = board
         self._adapters = adapters
+        self._flags = flags
         self._access = AccessCheck(frozenset({host_of(url)}), token)
         self._is_secure = url.startswith("https:")  # to this server, or to a reverse proxy in front of it
         self._compressed = lru_cache(_MAX_CACHED)(self._compress)
@@ -79,7 +83,7 @@ class Dashboard:
                 Route("/adapter.zip", self._download_adapter),
             ],
             middleware=[Middleware(BaseHTTPMiddleware, dispatch=self._admit)],
-            exception_handlers={ExportFailed: lambda _, error: _text(HTTPStatus.SERVICE_UNAVAILABLE, str(error))},
+            exception_handlers={ExportFailed: self._export_failed},
         )
 
     async def _admit(self, request: Request, respond: RequestResponseEndpoint) -> Response:
@@ -122,27 +126,28 @@ class Dashboard:
         digest = "" if status is None else status.best.digest if best else status.adapter_digest
         if status is None or not digest or not status.last_round.round:
             return _text(HTTPStatus.NOT_FOUND, "No adapter is published yet.")
-        is_evaluated = digest != status.last_round.adapter_digest or bool(status.last_round.evaluations)
-        export = self._adapters.export(digest, status.federation, best=best, is_evaluated=is_evaluated)
+        export = self._adapters.export(digest, status.federation, best=best, edition=adapter_edition(status))
         body = {key: export.report[key] for key in ("round", "rank", "base_model", "warnings", "privacy")}
         body |= {"digest": export.digest, "name": export.name, "size": export.report["size_bytes"], "load": export.load}
-        return JSONResponse(body)
+        return JSONResponse(body | {"warnings": self._flags.added_to(body["warnings"])})
 
     def _download_adapter(self, request: Request) -> Response:
-        export = self._adapters.kept(request.query_params.get("digest", ""))
+        query = request.query_params
+        export = self._adapters.kept(query.get("digest", ""), best=query.get("best") == "1")
         if export is None:
             return _text(HTTPStatus.NOT_FOUND, "This download is no longer available. Reload the page.")
-        headers = {"Content-Type": "application/zip", "Content-Disposition": f'attachment; filename="{export.name}"'}
         if request.method == "HEAD":  # which must not cause an export
-            return StreamingResponse((), headers=headers)
-        archive = self._adapters.download(export)
-        return StreamingResponse(
-            _parts_of(archive), headers=headers | {"Content-Length": str(archive.seek(0, SEEK_END))}
-        )
+            return StreamingResponse((), headers=_attachment(export.name))
+        name, archive = self._adapters.download(export)
+        size = {"Content-Length": str(archive.seek(0, SEEK_END))}
+        return StreamingResponse(_parts_of(archive), headers=_attachment(name) | size)
+
+    def _export_failed(self, _: Request, error: Exception) -> Response:
+        return _text(HTTPStatus.SERVICE_UNAVAILABLE, self._flags.added_to(str(error)))
 
     def _now(self, _: Query) -> str:
         board = self._board
-        overview = None if board.status is None else build_overview(board.status)
+        overview = None if board.status is None else self._flags.added_to(build_overview(board.status))
         return _as_json(
             {
                 "past": board.past,
@@ -188,6 +193,10 @@ def _static_file(name: str, _: Query) -> str:
 
 def _text(status: HTTPStatus, message: str) -> Response:
     return PlainTextResponse(f"{message}\n", status)
+
+
+def _attachment(name: str) -> dict[str, str]:
+    return {"Content-Type": "application/zip", "Content-Disposition": f'attachment; filename="{name}"'}
 
 
 def _parts_of(archive: IO[bytes]) -> Iterator[bytes]:

@@ -21,6 +21,7 @@ import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from raflora.cli.web.adapters import ExportCache
+from raflora.cli.web.commands import CommandFlags
 from raflora.cli.web.follower import CoordinatorEndpoint, DashboardState, Follower
 from raflora.cli.web.responses import Dashboard
 from raflora.common.system.file_stamp import file_stamp_of
@@ -56,6 +57,9 @@ class Settings:
     key: str
     coordinator: str
     files: list[str | None] | None  # the fields of the Tls for the connection to the coordinator; None for no TLS
+    identity: str  # the folder of those files, or empty
+    viewing_flags: str  # see CommandFlags
+    operating_flags: str
 
 
 class _Connection(H11Protocol):
@@ -80,10 +84,11 @@ async def serve(settings: Settings) -> None:
     token = secrets.token_urlsafe(24) if settings.needs_login else ""
     board = DashboardState()
     tls = None if settings.files is None else Tls(*(Path(file) if file else None for file in settings.files))
-    source = CoordinatorEndpoint(settings.coordinator, tls)
+    source = CoordinatorEndpoint(settings.coordinator, tls, settings.identity)
+    flags = CommandFlags(settings.viewing_flags, settings.operating_flags)
     with closing(ExportCache(source)) as adapters:
         config = uvicorn.Config(
-            Dashboard(board, adapters, url=url, token=token).application,
+            Dashboard(board, adapters, flags, url=url, token=token).application,
             http=_Connection,
             ws="none",
             headers=list(_HEADERS.items()),

@@ -3,9 +3,11 @@
 import ctypes
 import json
 import os
+import shlex
 import socket
 import ssl
 import sys
+from contextlib import suppress
 from dataclasses import asdict, astuple, dataclass, replace
 from pathlib import Path
 
@@ -14,12 +16,15 @@ from cyclopts import Parameter
 from raflora.cli.support.connection import Connection
 from raflora.cli.web.access_check import host_of
 from raflora.cli.web.server import Settings
-from raflora.common.errors import ConfigError
+from raflora.common.auth.identity import Role
+from raflora.common.auth.identity_folder import CERTIFICATE_FILE
+from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.settings import environment_with
 from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.common.transport.channel import is_loopback
 
 CERTIFICATE_DAYS = 397.0  # the longest validity that browsers accept; restart the dashboard once a year
+_LAST_PORT = 65535
 _ANYWHERE = frozenset({"0.0.0.0", "::"})  # noqa: S104 - only compared with --listen, never a default
 
 # glibc settings: use one arena for all threads, and release large blocks immediately.
@@ -69,8 +74,10 @@ def settings_for(page: DashboardOptions, connection: Connection) -> Settings:
     """Build the server's settings. Raises ConfigError if the flags conflict or would expose the dashboard."""
     host, _, port = page.listen.rpartition(":")
     host = host.strip("[]")
-    if not host or not port.isdigit():
-        raise ConfigError(f"--listen {page.listen}: expected HOST:PORT, for example 127.0.0.1:7071")
+    if not host or not (port.isascii() and port.isdigit()) or int(port) > _LAST_PORT:
+        raise ConfigError(
+            f"--listen {page.listen}: expected HOST:PORT with a port up to {_LAST_PORT}, as in 127.0.0.1:7071"
+        )
     if page.url and not host_of(page.url):
         raise ConfigError(f"--url {page.url}: expected a URL such as https://fl.example.org")
     if (page.page_certificate is None) != (page.page_key is None):
@@ -89,6 +96,8 @@ def settings_for(page: DashboardOptions, connection: Connection) -> Settings:
     if page.without_login and (page.login or not is_local):
         raise ConfigError("--without-login needs a loopback --listen behind your own proxy, and excludes --login")
     tls = connection.tls
+    identity = connection.shown_identity
+    folder = str(identity.path.absolute()) if identity else ""
     return Settings(
         host=host,
         port=int(port),
@@ -98,7 +107,27 @@ def settings_for(page: DashboardOptions, connection: Connection) -> Settings:
         key=str(page.page_key or ""),
         coordinator=connection.address,
         files=None if tls is None else [str(path) if path else None for path in astuple(tls)],
+        identity=folder,
+        viewing_flags=_flags_of(connection, folder),
+        operating_flags=_flags_of(connection, "OPERATOR_IDENTITY" if folder and _is_observer(Path(folder)) else folder),
     )
+
+
+def _flags_of(connection: Connection, identity: str) -> str:
+    """Return the flags with which a command in any folder of this machine reaches the same coordinator."""
+    files = {"ca": connection.ca_file, "certificate": connection.certificate_file, "key": connection.key_file}
+    given = {"--coordinator": connection.coordinator, "--identity": identity}
+    given |= {f"--{kind}-file": str(path.absolute()) for kind, path in files.items() if path}
+    words = [word for flag, value in given.items() if value for word in (flag, value)]
+    return shlex.join(words + ["--insecure"] * connection.insecure)
+
+
+def _is_observer(identity: Path) -> bool:
+    from raflora.common.auth.certificates import read_certificate  # noqa: PLC0415 - loads cryptography
+
+    with suppress(OSError, RafloraError):  # connecting reports the problem
+        return read_certificate((identity / CERTIFICATE_FILE).read_bytes()).subject.role is Role.OBSERVER
+    return False
 
 
 def _check_certificate(certificate: Path, key: Path) -> None:

@@ -122,11 +122,10 @@ def test_the_dashboard_warns_of_the_latest_rounds_leakage_and_names_the_command(
     canned.latest_header.MergeFrom(canned.header)
     canned.status.best.round = 3
     with serving(canned) as address, closing(ExportCache(CoordinatorEndpoint(address, None))) as cache:
-        offer = cache.export("digest", "pets", best=True, is_evaluated=True)
+        offer = cache.export("digest", "pets", best=True)
         assert "round 3 was not tested" in str(offer.report["warnings"])
-        command = "run: raflora export FOLDER --round 3 --accept untested"
-        with pytest.raises(ExportFailed, match=command), cache.download(offer):
-            pass
+        with pytest.raises(ExportFailed, match="run `raflora export FOLDER --best --accept untested`"):
+            cache.download(offer)
 
 
 def test_json_output_includes_the_vllm_command(

@@ -195,6 +195,8 @@ def test_the_dashboard_serves_a_certificate_from_the_federation_s_ca(tmp_path: P
         (["--listen", "0.0.0.0:7071"], "a non-loopback address requires TLS"),
         (["--listen", "0.0.0.0:7071", "--plain-http", "--without-login"], "needs a loopback --listen"),
         (["--listen", "7071"], "expected HOST:PORT"),
+        (["--listen", "127.0.0.1:99999"], "a port up to 65535"),
+        (["--listen", "127.0.0.1:²"], "expected HOST:PORT"),
         (["--url", "fl.example.org"], "expected a URL such as"),
         (["--page-certificate", "a.pem"], "must be used together"),
         (["--page-certificate", "a.pem", "--page-key", "b.pem"], "cannot be used: No such file"),

@@ -35,5 +35,7 @@ def test_the_login_url_sets_a_cookie_that_grants_access() -> None:
     known = f"{GUARDED.cookie}={TOKEN}"
     assert GUARDED.admit(BrowserRequest("192.0.2.7", cookies=known, token=TOKEN)) is Verdict.TAKE_THE_COOKIE
     assert GUARDED.admit(BrowserRequest("192.0.2.7", cookies=f"a=b; {GUARDED.cookie}={TOKEN}")) is Verdict.COME_IN
+    for other in ('g_state={"i_l":0}', "flag", "a b=c d"):  # of other programs on this host
+        assert GUARDED.admit(BrowserRequest("192.0.2.7", cookies=f"{other}; {known}")) is Verdict.COME_IN
     assert GUARDED.admit(BrowserRequest("192.0.2.7", cookies=f"{GUARDED.cookie}={GUESSED}")) is Verdict.LOG_IN
     assert GUARDED.admit(BrowserRequest("192.0.2.7", cookies="no cookie at all; =;;")) is Verdict.LOG_IN

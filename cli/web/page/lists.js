@@ -2,7 +2,7 @@
 
 import { energyChart, scoreCharts } from "./curves.js";
 import { el } from "./dom.js";
-import { facts, siteLink } from "./now.js";
+import { facts, isDiscarded, siteLink } from "./now.js";
 import { scoreColumns } from "./site_scores.js";
 import { bytes, capital, count, counted, decimals, known, measure, metric, NOTHING, seconds, share } from "./words.js";
 
@@ -54,7 +54,7 @@ function membership(site) {
 
 const loading = () => el("p", { class: "faint" }, "Loading …");
 
-export function siteView({ sites, parts, id, rounds, look }) {
+export function siteView({ glance, sites, parts, id, rounds, look }) {
   const site = sites?.find((one) => one.id === id);
   if (!sites || !parts) return loading();
   if (!site) return el("p", {}, "No site of that name has joined.");
@@ -86,7 +86,7 @@ export function siteView({ sites, parts, id, rounds, look }) {
         "The records themselves are not sent. The site's egress log, egress.jsonl, lists the same digests."),
       table(
         [["Round"], ["Rank", true], ["Examples", true], ["Sent", true], ["Duration", true], ["Training loss", true], ["Evaluation"], ["SHA-256 of the update"]],
-        parts.toReversed().map((part) => [roundLink(part.round), ...partCells(part)]),
+        parts.toReversed().map((part) => [roundLink(glance, part.round), ...partCells(part)]),
       )),
   ];
 }
@@ -117,9 +117,10 @@ function partCells(part) {
 
 const clippedWords = (where, times) => `, clipped: the change to ${where} was ${count(Math.round(times))} times the typical change`;
 
-const roundLink = (number) => el("a", { href: `#/round/${number}` }, number);
+const roundLink = (glance, number) =>
+  [el("a", { href: `#/round/${number}` }, number), isDiscarded(glance, number) && el("span", { class: "faint" }, " discarded")];
 
-export function roundsView({ rounds, all }) {
+export function roundsView({ glance, rounds, all }) {
   const name = measure(rounds.findLast((round) => round.measure)?.measure);
   const hasScores = rounds.some((round) => known(round.score));
   return el(
@@ -130,13 +131,13 @@ export function roundsView({ rounds, all }) {
     table(
       [["Round"], ...(hasScores ? [[name, true]] : []), ["Loss", true], ["Updates", true], ["Received", true], ["Sent", true], ["Training", true], ["Aggregation", true], ["Evaluation", true]],
       rounds.toReversed().map((round) => [
-        roundLink(round.round), ...(hasScores ? [share(round.measure, round.score)] : []), decimals(round.loss), count(round.updates), bytes(round.received), bytes(round.sent), ...round.seconds.map(seconds)]),
+        roundLink(glance, round.round), ...(hasScores ? [share(round.measure, round.score)] : []), decimals(round.loss), count(round.updates), bytes(round.received), bytes(round.sent), ...round.seconds.map(seconds)]),
       { all },
     ),
   );
 }
 
-export function roundView({ rounds, parts, number, look, all }) {
+export function roundView({ glance, rounds, parts, number, look, all }) {
   const round = rounds.find((one) => one.round === number);
   if (!parts) return loading();
   if (!round) return el("p", {}, `Round ${number} has not finished.`);
@@ -144,6 +145,7 @@ export function roundView({ rounds, parts, number, look, all }) {
     el("section", { class: "card", id: "round" },
       el("p", { class: "crumb" }, el("a", { href: "#/rounds" }, "Rounds")),
       el("h1", {}, `Round ${number}`),
+      isDiscarded(glance, number) && el("p", { class: "note" }, "A rollback discarded this round, so the global adapter does not build on it."),
       facts([
         [measure(round.measure), share(round.measure, round.score)],
         ["Loss", decimals(round.loss)],

@@ -3,20 +3,25 @@
 import { clean, el, show } from "./dom.js";
 import { roundsView, roundView, siteView, sitesView } from "./lists.js";
 import { nowView } from "./now.js";
-import { adapterView, recordView } from "./papers.js";
+import { adapterView, hasOtherBest, recordView } from "./papers.js";
 import { dataView } from "./reports.js";
 import { capital, seconds } from "./words.js";
 
 const PAUSE_MS = 2000;
 const HIDDEN_PAUSE_MS = 15000; // the polling interval while the tab is hidden
+const TIMEOUT_MS = { now: 8000, list: 30000, description: 120000 }; // a suspended server accepts connections
+const RETRY_MS = 10000; // after an adapter could not be described
+const SILENT = "The dashboard server is not responding.";
 const SAID_MS = 2000; // how long a button shows its confirmation
 const GAP = 24; // between two charts; must match style.css
 
 const known = {
   glance: null, trouble: "", heardAt: 0, past: "", revision: -1, rounds: [],
-  data: null, findings: 0, sites: null, parts: {}, adapters: {}, by: "all", picked: null, filter: "", all: false,
+  data: null, findings: 0, sites: null, parts: {}, adapters: {}, downloads: {}, by: "all", picked: null, filter: "", all: false,
 };
 const answers = new Map(); // the latest response of each endpoint: {address, edition, content}
+const described = new Map(); // the latest request for each adapter: {edition, until}
+let nextLook = null; // the timer of the next poll; null during a poll
 const main = document.getElementById("main");
 
 // Fetch JSON with a conditional request, so that the server sends the body only if it has changed.
@@ -24,7 +29,8 @@ async function ask(address) {
   const kind = address.split("?")[0];
   const last = answers.get(kind);
   const isKnown = last?.address === address;
-  const response = await fetch(address, { cache: "no-store", headers: isKnown ? { "If-None-Match": last.edition } : {} });
+  const signal = AbortSignal.timeout(kind === "/api/now" ? TIMEOUT_MS.now : TIMEOUT_MS.list);
+  const response = await fetch(address, { signal, cache: "no-store", headers: isKnown ? { "If-None-Match": last.edition } : {} });
   if (kind === "/api/now" && response.headers.has("Age")) known.heardAt = performance.now() - 1000 * response.headers.get("Age");
   if (response.status === 304) return last.content;
   if (!response.ok) throw new Error((await response.text()).trim());
@@ -33,21 +39,25 @@ async function ask(address) {
   return content;
 }
 
+// fetch reports a lost connection as a TypeError, and a timeout as a DOMException.
+const reasonOf = (error, silent = SILENT) => (error instanceof TypeError || error instanceof DOMException ? silent : error.message);
+
 async function look() {
+  nextLook = null;
   try {
     const now = await ask("/api/now");
     Object.assign(known, { trouble: now.trouble, findings: now.data_findings, glance: now.glance ?? known.glance });
     if (now.past !== known.past || now.revision !== known.revision) await readRounds(now);
     await readForPage();
   } catch (error) {
-    known.trouble = error instanceof TypeError ? "The dashboard server is not responding. Start it with `raflora web`." : error.message;
+    known.trouble = reasonOf(error, `${SILENT} Start it with \`raflora web\`.`);
   }
+  nextLook = setTimeout(look, document.hidden ? HIDDEN_PAUSE_MS : PAUSE_MS);
   draw();
-  setTimeout(look, document.hidden ? HIDDEN_PAUSE_MS : PAUSE_MS);
 }
 
 async function readRounds({ past, revision }) {
-  if (past !== known.past) Object.assign(known, { rounds: [], parts: {}, sites: null, adapters: {}, picked: null });
+  if (past !== known.past) Object.assign(known, { rounds: [], parts: {}, sites: null, picked: null });
   // Fetch the latest round again, because it may have been evaluated since.
   const after = Math.max(0, (known.rounds.at(-1)?.round ?? 0) - 1);
   const fresh = await ask(`/api/rounds?after=${after}`);
@@ -55,7 +65,15 @@ async function readRounds({ past, revision }) {
   Object.assign(known, { past, revision });
 }
 
-const place = () => location.hash.replace(/^#\//, "").split("/").map(decodeURIComponent);
+const place = () => (location.hash.startsWith("#/") ? location.hash.slice(2) : "").split("/").map(decoded);
+
+function decoded(part) {
+  try {
+    return decodeURIComponent(part);
+  } catch {
+    return part; // as typed, such as 50%
+  }
+}
 
 async function readForPage() {
   const [page, name] = place();
@@ -64,22 +82,43 @@ async function readForPage() {
   const address = page === "site" ? `/api/site?id=${encodeURIComponent(name)}` : page === "round" ? `/api/round?number=${encodeURIComponent(name)}` : "";
   if (address) known.parts = { [address]: await ask(address) };
   known.address = address;
-  if (page === "adapter" || page === "record") readAdapters(page === "adapter");
+  if (!known.glance?.finished_rounds) return;
+  if (page === "adapter" || page === "record") readAdapter("newest");
+  if (page === "adapter" && hasOtherBest(known.glance)) readAdapter("best");
 }
 
-// Request the exports once per visit, in the background: the first request waits until the file is ready.
-function readAdapters(withBest) {
-  if (!known.glance?.finished_rounds || known.adapters.areAsked) return;
-  const adapters = (known.adapters = { areAsked: true });
-  for (const [which, query] of [["newest", ""], ...(withBest && known.glance.best ? [["best", "?best=1"]] : [])]) {
-    fetch(`/api/adapter${query}`)
-      .then(async (response) => (response.ok ? response.json() : { error: (await response.text()).trim() }))
-      .catch(() => ({ error: "The dashboard server is not responding." }))
-      .then((found) => {
-        adapters[which] = found;
-        draw();
-      });
+// Request an adapter's description in the background, one at a time, whenever it may have changed.
+async function readAdapter(which) {
+  const edition = `${known.past} ${known.glance.adapter_edition} ${known.trouble}`;
+  const last = described.get(which);
+  if (last?.isOpen || (last?.edition === edition && performance.now() < last.until)) return;
+  described.set(which, { isOpen: true });
+  const found = await fetch(`/api/adapter${which === "best" ? "?best=1" : ""}`, { signal: AbortSignal.timeout(TIMEOUT_MS.description) })
+    .then(async (response) => (response.ok ? response.json() : { error: (await response.text()).trim() }))
+    .catch(() => ({ error: SILENT }));
+  described.set(which, { edition, until: found.error ? performance.now() + RETRY_MS : Infinity });
+  known.adapters[which] = found;
+  draw();
+}
+
+// The page fetches the archive itself, because a browser does not show why a download failed.
+async function download(link) {
+  const which = link.dataset.adapter;
+  if (known.downloads[which]?.isOpen) return;
+  known.downloads[which] = { isOpen: true };
+  draw();
+  try {
+    const response = await fetch(link.href);
+    if (!response.ok) throw new Error((await response.text()).trim());
+    const [, name] = response.headers.get("Content-Disposition").split('"');
+    const href = URL.createObjectURL(await response.blob());
+    el("a", { href, download: name }).click();
+    setTimeout(() => URL.revokeObjectURL(href), TIMEOUT_MS.list);
+    known.downloads[which] = { name };
+  } catch (error) {
+    known.downloads[which] = { error: reasonOf(error) };
   }
+  draw();
 }
 
 function draw() {
@@ -95,11 +134,11 @@ function draw() {
   }
   const state = { ...known, look: pictureLook, parts: known.parts[known.address] };
   const views = {
-    data: () => dataView(state), sites: () => sitesView(state), rounds: () => roundsView(state), adapter: () => adapterView(state),
+    "": () => nowView(state), data: () => dataView(state), sites: () => sitesView(state), rounds: () => roundsView(state), adapter: () => adapterView(state),
     record: () => recordView({ ...state, today: new Date().toISOString().slice(0, 10) }),
     site: () => siteView({ ...state, id: name }), round: () => roundView({ ...state, number: Number(name) }),
   };
-  show(main, [(views[page] ?? (() => nowView(state)))()]);
+  show(main, [Object.hasOwn(views, page) ? views[page]() : el("p", {}, "The dashboard has no such page.")]);
   say(`${known.glance.verdict.words}. Round ${known.glance.round}.`);
 }
 
@@ -156,6 +195,11 @@ document.addEventListener("keydown", (event) => {
 });
 
 document.addEventListener("click", (event) => {
+  const link = event.target.closest?.("a.skip, a[data-adapter]");
+  if (link) {
+    event.preventDefault(); // #main would replace the page's name in the URL
+    return link.dataset.adapter ? download(link) : main.focus();
+  }
   const { by, all, print, copy: copies } = event.target.closest?.("button")?.dataset ?? {};
   if (copies) copy(event.target.closest("button"));
   if (by) known.by = by;
@@ -190,9 +234,15 @@ document.addEventListener("input", (event) => {
   draw();
 });
 
+document.addEventListener("visibilitychange", () => {
+  if (document.hidden || nextLook === null) return;
+  clearTimeout(nextLook);
+  look();
+});
+
 window.addEventListener("resize", draw);
 window.addEventListener("hashchange", async () => {
-  Object.assign(known, { all: false, filter: "", picked: null, adapters: {} });
+  Object.assign(known, { all: false, filter: "", picked: null });
   await readForPage().catch(() => {}); // the next poll reports the error
   draw();
   main.focus({ preventScroll: true });

@@ -6,10 +6,12 @@ import { dataHint, resultCards } from "./reports.js";
 import { summaryCards } from "./summary.js";
 import { bytes, capital, count, decimals, methodAndRank, seconds } from "./words.js";
 
+export const isDiscarded = ({ discarded }, round) => discarded.some(([first, last]) => first <= round && round <= last);
+
 export function nowView(state) {
   const { glance, trouble } = state;
   // The charts end at the global adapter. The list of rounds also shows those that a rollback discarded.
-  const rounds = state.rounds.filter(({ round }) => !glance.discarded.some(([first, last]) => first <= round && round <= last));
+  const rounds = state.rounds.filter(({ round }) => !isDiscarded(glance, round));
   return [
     summaryCards(glance),
     verdict(glance, trouble),

@@ -8,35 +8,51 @@ import { resultCards } from "./reports.js";
 import { caution } from "./summary.js";
 import { bytes, capital, count, counted, methodAndRank, NOTHING } from "./words.js";
 
-export function adapterView({ glance, adapters }) {
+export const hasOtherBest = ({ best, adapter_round: round }) => Boolean(best) && best.round !== round;
+
+// An adapter's description, unless another round has taken its place since.
+function current(which, { glance, adapters }) {
+  const found = adapters[which];
+  return found?.error || found?.round === (which === "best" ? glance.best.round : glance.adapter_round) ? found : undefined;
+}
+
+export function adapterView(state) {
+  const { glance } = state;
   if (!glance.finished_rounds) {
     return el("section", { class: "card" }, el("h1", {}, "Adapter"), el("p", {}, "No adapter is available until the first round finishes."));
   }
-  const isBestNewest = glance.best && glance.best.round === glance.adapter_round;
   return [
     caution(glance),
-    adapter("h1", "Latest adapter", adapters.newest),
-    glance.best && !isBestNewest && adapter("h2", "Best adapter so far", adapters.best),
+    adapter("h1", "Latest adapter", "newest", state),
+    hasOtherBest(glance) && adapter("h2", "Best adapter so far", "best", state),
     el("p", { class: "faint" }, said("Use `raflora export` for a different rank, a merged model or vLLM.")),
   ];
 }
 
-function adapter(heading, title, found) {
+function adapter(heading, title, which, state) {
+  const found = current(which, state);
   const waiting = el("p", { class: "faint" }, "Preparing the download …");
   if (!found || found.error) {
     return el("section", { class: "card" }, el(heading, {}, title), found ? el("p", { class: "failure" }, found.error) : waiting);
   }
+  const href = `/adapter.zip?digest=${found.digest}${which === "best" ? "&best=1" : ""}`;
   return el(
     "section",
     { class: "card" },
     el(heading, {}, title),
-    el("p", {}, el("a", { class: "button", href: `/adapter.zip?digest=${found.digest}`, download: found.name }, `Download ${found.name}`), ` ${bytes(found.size)}`),
+    el("p", {}, el("a", { class: "button", href, "data-adapter": which }, `Download ${found.name}`), ` ${bytes(found.size)}`),
+    progress(state.downloads?.[which] ?? {}),
     facts([["Round", found.round], ["Rank", found.rank], ["Base model", el("bdi", {}, found.base_model)]]),
     el("p", {}, "Unzip the file, then run this Python code next to the extracted folder:"),
     copied(found.load),
     found.warnings.map((warning) => el("p", { class: "advice" }, capital(warning.replace("warning: ", "")))),
   );
 }
+
+const progress = ({ isOpen, name, error }) =>
+  el("div", { role: "status" },
+    error && el("p", { class: "failure" }, said(`The download failed: ${error.replaceAll("\n", " ")}`)),
+    (isOpen || name) && el("p", { class: "faint" }, isOpen ? "Exporting …" : `Downloaded ${name}.`));
 
 // A code block with a copy button. The button comes first so that it precedes the block in tab order.
 const copied = (lines) =>
@@ -45,7 +61,8 @@ const copied = (lines) =>
 
 export function recordView({ glance, sites, adapters, today }) {
   const participants = (sites ?? []).filter((site) => site.updates || site.evaluations);
-  const isComplete = !glance.finished_rounds || adapters.newest; // the privacy section arrives last
+  const newest = current("newest", { glance, adapters });
+  const isComplete = !glance.finished_rounds || newest; // the privacy section arrives last
   return [
     el("section", { class: "card", id: "record" },
       el("p", { class: "aside" }, isComplete ? el("button", { type: "button", id: "print", "data-print": "1" }, "Print") : "Preparing …"),
@@ -64,7 +81,7 @@ export function recordView({ glance, sites, adapters, today }) {
     glance.answers.length > 0 && figuresCard(glance.answers[0]),
     resultCards(glance.reports, { unfolds: true }),
     changesCard(glance),
-    glance.finished_rounds > 0 && privacyCard(adapters.newest),
+    glance.finished_rounds > 0 && privacyCard(newest),
     agreement(glance, participants),
   ];
 }
