@@ -56,6 +56,23 @@ def warn_about_device(wanted: str, device: torch.device) -> None:
         )
 
 
+def emulates_bfloat16(device: torch.device) -> bool:
+    """Return whether the device emulates bfloat16, which is many times slower than other dtypes.
+
+    This applies to GPUs before Ampere (T4, RTX 20) and to CPUs without bfloat16 instructions.
+    """
+    if device.type == "cuda":
+        return not torch.cuda.is_bf16_supported(including_emulation=False)
+    if device.type == "xpu":
+        return not getattr(torch.xpu.get_device_properties(device), "has_bfloat16_conversions", True)
+    if device.type == "mps":
+        return not torch.backends.mps.is_macos_or_newer(14, 0)
+    has_kernels = getattr(torch.ops.mkldnn, "_is_mkldnn_bf16_supported", None)
+    # With plain AVX-512, torch has kernels too, but they convert every value to float32.
+    converts = torch.cpu._is_avx512_supported() and not torch.cpu._is_avx512_bf16_supported()
+    return device.type == "cpu" and (converts or not (has_kernels and has_kernels()))
+
+
 def shares_memory(device: torch.device) -> bool:
     """Return whether the device computes in the host's memory, as a CPU, a Jetson and Apple's GPUs do."""
     if device.type in ("cpu", "mps"):

@@ -174,7 +174,7 @@ def _model_of(benchmark: Benchmark, folder: Path, device: str) -> Any:
     from peft import PeftModel  # noqa: PLC0415
     from transformers import AutoConfig, AutoTokenizer, GenerationConfig  # noqa: PLC0415
 
-    from raflora.worker.trainer.model.base_model import emulates_bfloat16  # noqa: PLC0415
+    from raflora.worker.trainer.accelerator import emulates_bfloat16  # noqa: PLC0415
     from raflora.worker.trainer.model.precision import load_without_overflow, with_gpu_dtype  # noqa: PLC0415
     from raflora.worker.trainer.model.targets import model_class  # noqa: PLC0415
     from raflora.worker.trainer.modes import is_quantized  # noqa: PLC0415

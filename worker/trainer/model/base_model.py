@@ -27,7 +27,7 @@ from raflora.worker.adapter_files.layer_names import are_multimodal
 from raflora.worker.adapter_files.peft_format import CONFIG_FILE
 from raflora.worker.config import ModelConfig, not_found_hint
 from raflora.worker.device.hardware import OLDER_GPU_ADVICE
-from raflora.worker.trainer.accelerator import automatic_kind, num_devices
+from raflora.worker.trainer.accelerator import automatic_kind, emulates_bfloat16, num_devices
 from raflora.worker.trainer.model.config_overrides import settings_for
 from raflora.worker.trainer.model.targets import (
     expert_share,
@@ -101,23 +101,6 @@ def set_current_gpu(gpu: torch.device) -> None:
 def half_precision_of(device: torch.device) -> str:
     """Return the 16-bit dtype to compute in, or float32 on a CPU that supports none."""
     return "bfloat16" if not emulates_bfloat16(device) else "float32" if device.type == "cpu" else "float16"
-
-
-def emulates_bfloat16(device: torch.device) -> bool:
-    """Return whether the device emulates bfloat16, which is many times slower than other dtypes.
-
-    This applies to GPUs before Ampere (T4, RTX 20) and to CPUs without bfloat16 instructions.
-    """
-    if device.type == "cuda":
-        return not torch.cuda.is_bf16_supported(including_emulation=False)
-    if device.type == "xpu":
-        return not getattr(torch.xpu.get_device_properties(device), "has_bfloat16_conversions", True)
-    if device.type == "mps":
-        return not torch.backends.mps.is_macos_or_newer(14, 0)
-    has_kernels = getattr(torch.ops.mkldnn, "_is_mkldnn_bf16_supported", None)
-    # With plain AVX-512, torch has kernels too, but they convert every value to float32.
-    converts = torch.cpu._is_avx512_supported() and not torch.cpu._is_avx512_bf16_supported()
-    return device.type == "cpu" and (converts or not (has_kernels and has_kernels()))
 
 
 def resolve_folder(config: ModelConfig, *, with_weights: bool = True) -> Path:

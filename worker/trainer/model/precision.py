@@ -14,7 +14,8 @@ from transformers import MODEL_MAPPING, AutoConfig
 
 from raflora.worker.config import ModelConfig
 from raflora.worker.device.hardware import automatic_dtype
-from raflora.worker.trainer.model.base_model import emulates_bfloat16, weight_files
+from raflora.worker.trainer.accelerator import emulates_bfloat16
+from raflora.worker.trainer.model.base_model import weight_files
 from raflora.worker.trainer.modes import computing_dtype, evaluation_mode
 from raflora.worker.trainer.out_of_memory import free_memory, is_out_of_memory
 from raflora.worker.trainer.tasks.task import ModelError, longest_input, num_embeddings

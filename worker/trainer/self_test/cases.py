@@ -18,10 +18,10 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import Query, SumRequest
 from raflora.common.recipe.versions import WITH_ADAPTER_MUON, Recipe
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.trainer.accelerator import emulates_bfloat16
 from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
-from raflora.worker.trainer.model.base_model import emulates_bfloat16
 from raflora.worker.trainer.model.core_with_slice import named_cores
 from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
 from raflora.worker.trainer.out_of_memory import MicroBatch

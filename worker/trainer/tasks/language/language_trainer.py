@@ -22,7 +22,7 @@ from trl.trainer import utils as trl_utils
 from trl.trainer.sft_config import SFTConfig
 from trl.trainer.sft_trainer import DataCollatorForLanguageModeling, SFTTrainer
 
-from raflora.worker.trainer.model.base_model import emulates_bfloat16
+from raflora.worker.trainer.accelerator import emulates_bfloat16
 from raflora.worker.trainer.tasks.language.logit_tiles import (
     LOGIT_BYTES,
     MAX_LOGITS_BYTES,
