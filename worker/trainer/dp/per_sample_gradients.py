@@ -169,7 +169,7 @@ def example_gradients(model: nn.Module) -> Iterator[ExampleGradients]:
 
 
 def _forward(layer: nn.Linear, collected: ExampleGradients, inputs: torch.Tensor) -> torch.Tensor:
-    outputs: torch.Tensor = _Linear.apply(inputs, layer.weight, layer.bias, partial(collected.note, layer))  # type: ignore[no-untyped-call]
+    outputs: torch.Tensor = _Linear.apply(inputs, layer.weight, layer.bias, partial(collected.note, layer))
     return outputs
 
 

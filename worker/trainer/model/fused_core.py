@@ -32,7 +32,7 @@ class FusedCore:
         dtype = self.into.dtype
         factors = (weight_for(each[active_adapter], x.device, dtype) for each in (layer.lora_A, layer.lora_B))
         arguments = result.to(dtype), x.to(dtype), *factors, self.core, self, layer.scaling[active_adapter]
-        return _Addition.apply(*arguments).to(result.dtype)  # type: ignore[no-untyped-call]
+        return _Addition.apply(*arguments).to(result.dtype)
 
 
 class _Addition(torch.autograd.Function):

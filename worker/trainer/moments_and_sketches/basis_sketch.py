@@ -62,7 +62,7 @@ class _LayerSketch:
     def __call__(self, _: nn.Module, inputs: tuple[torch.Tensor, ...], output: Any) -> Any:
         if not output.requires_grad:  # in DPO's pass with the reference model
             return output
-        return _Observed.apply(output, inputs[0].detach(), self._add)  # type: ignore[no-untyped-call]
+        return _Observed.apply(output, inputs[0].detach(), self._add)
 
     def result(self) -> Factors:
         """Return the sketch as it is sent."""
