@@ -360,10 +360,10 @@ class WorkerConfig(Section):
     """Train without noise, although the federation proposes a privacy budget or this site has had one. Otherwise a
     worker without `policy.privacy` stops there. Joining with `--epsilon 0` sets it."""
     home: Literal["auto", "meanwhile", "afterwards", "off"] = "auto"
-    """Personalization: when to train this site's personalized adapter and compare it with a local-only baseline.
-    `meanwhile`: start while the device is idle between rounds. `afterwards`: after the last round. `off`: never.
-    `auto`: `meanwhile` on a single GPU, `afterwards` on a CPU or with `[launch]`, and not automatically with a custom
-    training script. A language model's local pass and baseline always follow the last round."""
+    """Personalization: when to train this site's personalized adapter. `auto`: after the last round, and not with a
+    custom training script. `afterwards`: also compare it with a local-only baseline, which takes as long as all rounds.
+    `meanwhile`: start that baseline while the device is idle between rounds, unless the model is a language model.
+    `off`: never. With `policy.may_send_gain`, `auto` is `meanwhile` on a single GPU, and otherwise `afterwards`."""
     max_personalization_seconds: float = Field(default=0.0, ge=0)
     """Limit for a language model's training after the federation, estimated from the speed of its rounds. The
     local-only baseline is left out first, and then the local pass is shortened. 0: no limit."""
@@ -444,6 +444,11 @@ class WorkerConfig(Section):
         if self.evaluator and not self.rank:
             return min(self.policy.max_rank, global_rank)
         return self.rank
+
+    @property
+    def asks_for_comparison(self) -> bool:
+        """Whether the worker trains the local-only baseline without a request."""
+        return self.home in ("meanwhile", "afterwards") or bool(self.policy.may_send_gain)
 
     def personalizes_with_adamw(self, task: str) -> bool:
         """Return whether personalization needs the memory for AdamW, even after rounds with Muon."""

@@ -17,7 +17,7 @@ from raflora.worker.agent.personalization.recipe import FINE_TUNING_ROUNDS
 from raflora.worker.agent.personalization.runner import MAX_SCORED_RECORDS
 from raflora.worker.agent.personalization.selection import too_few_to_compare
 
-_COMPARED_MODELS = 4  # the base model, and the global, personalized and local-only adapters
+_COMPARED_MODELS = 3  # the base model, and the global and the personalized adapter
 _RETENTION_CHECKS = 1.5  # the rehearsal asks two models, and a site also asks its own
 
 
@@ -75,10 +75,9 @@ def whole_time(inputs: PlanInputs, plan: FederationPlan, timings: Timings) -> Wh
     rounds = num_rounds * plan.round_seconds + num_evaluations * evaluation * timings.evaluation_seconds
     has_pass = has_local_pass(config.model.task, recipe_of(config))
     compares = timings.num_tests > too_few_to_compare(has_local_pass=has_pass)
-    baseline = num_rounds * max(level.training_seconds for level in plan.levels) * compares
-    after = baseline + _own_model_seconds(config, timings, has_pass=has_pass)
+    after = _own_model_seconds(config, timings, has_pass=has_pass)
     after += _answers_seconds(config, timings, compares=compares and has_pass)
-    growth = (inputs.growth - 1) * (rounds + baseline)
+    growth = (inputs.growth - 1) * rounds
     return WholeTime(timings.joining_seconds, rounds, after, timings.joining_seconds + rounds + after + growth)
 
 
@@ -100,5 +99,5 @@ def _answers_seconds(config: CoordinatorConfig, timings: Timings, *, compares: b
     tests = timings.num_tests
     answers = 2 * min(tests, config.evaluation.scored_answers) * scores_answers(config)
     answers += _COMPARED_MODELS * min(tests, MAX_SCORED_RECORDS) * compares
-    answers += (_COMPARED_MODELS if compares else _COMPARED_MODELS - 1) * min(tests, timings.compared_prompts)
+    answers += _COMPARED_MODELS * min(tests, timings.compared_prompts)
     return answers * timings.answer_seconds + _RETENTION_CHECKS * timings.retention_seconds

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import ceil
 
 from raflora.common.lora.adapter import Adapter
@@ -55,9 +55,7 @@ class SimulatedSite:
             return Choice(Kept.TOGETHER), found
         if alone is not None:
             with suppress(Diverged):
-                baseline = self.train_alone(alone, received.rank)
-                choice = choose(evidence, replace(self._evidence(baseline), knowledge=Knowledge()))
-                found[Kept.ALONE] = baseline
+                found[Kept.ALONE] = self.train_alone(alone, received.rank)
         return choice, found
 
     def for_what_is_left(self, received: SiteAdapter, stage: Stage) -> Stage | None:

@@ -20,12 +20,12 @@ from raflora.common.tasks import Target, task_spec
 from raflora.coordinator.settings_rules import counts_facts
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import ExampleScores, LocalTask, StatisticsTask, StatisticsWork
+from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.driver import Checkpoint, Setup
 from raflora.simulation.engine.local_pass import SimulatedSite
 from raflora.simulation.results import GainRow, RunKey
 from raflora.worker.agent.personalization.class_prior import with_class_prior
-from raflora.worker.agent.personalization.initialization import from_both
 from raflora.worker.agent.personalization.local_only.baseline import extra_stage, own_head_layer, with_own_head
 from raflora.worker.agent.personalization.local_pass.plan import Choice, SiteAdapter, plan_for
 from raflora.worker.agent.personalization.recipe import Stage, fine_tuning_stage, local_only, without_skew
@@ -36,6 +36,7 @@ from raflora.worker.agent.personalization.selection import (
     choose,
     difference,
     share,
+    unmeasured_classes,
     with_better_personalization,
 )
 from raflora.worker.trainer_protocol import Diverged
@@ -127,16 +128,16 @@ class _Comparison:
         self._labels = finished.train_labels
         self._freezes_head = finished.checkpoint.state.freezes_head
         self._rounds = rounds_of(finished, client)
-        self._alone: ReceivedAdapter | None = None  # None if its training diverged
         self._baseline: ExampleScores | None = None  # None if there is no attempt, because training diverged
 
     def train_baseline(self, initial: ReceivedAdapter) -> None:
         """Keep the scores of the local-only attempt that is best on the validation split (see baseline.py)."""
+        repeated = None
         with suppress(Diverged):
-            self._alone = self._train_local_only(initial) if self._rounds else initial
+            repeated = self._train_local_only(initial) if self._rounds else initial
         own = self._with_own_head(initial)
         # Later attempts win ties, which a small or empty validation split makes common.
-        attempts = [each for each in (self._alone, own) if each is not None]
+        attempts = [each for each in (repeated, own) if each is not None]
         if attempts and self._rounds:
             stage = extra_stage(self._rounds, self.client.num_examples, has_own_head=own is not None)
             with suppress(Diverged):
@@ -148,16 +149,17 @@ class _Comparison:
     def row(self, key: RunKey, received: ReceivedAdapter) -> GainRow:
         """Personalize the received adapter, choose on the validation split, and report on the test split."""
         shifted = self._with_class_prior(received)
-        # A closed-form head cannot be combined with the baseline's (worker/agent/personalization/training.py).
-        start, other = (shifted or received, None) if self._freezes_head else (received, self._alone)
+        start = (shifted or received) if self._freezes_head else received
         alone = [] if self._baseline is None else self._baseline.outcomes.tolist()
         together = self._scores(received).outcomes.tolist()
-        personalized = self._scores(self._personalize(start, other))
+        personalized = self._scores(self._personalize(start))
         fine_tuned = personalized.outcomes.tolist()
         class_prior = [] if shifted is None else self._scores(shifted).outcomes.tolist()
         split = self.client.validation.size
         on_validation = Outcomes(alone[:split], together[:split], fine_tuned[:split], personalized.num_classes)
         on_validation = with_better_personalization(on_validation, class_prior[:split])
+        if unmeasured_classes(self._class_counts(self.client.train), self._class_counts(self.client.validation)):
+            on_validation = replace(on_validation, kept=Kept.TOGETHER)
         home = class_prior if on_validation.personalization is Personalization.CLASS_PRIOR else fine_tuned
         on_test = Outcomes(alone[split:], together[split:], home[split:])
         return replace(
@@ -186,18 +188,23 @@ class _Comparison:
     def _with_class_prior(self, received: ReceivedAdapter) -> ReceivedAdapter | None:
         """Return the received adapter with the client's class prior, or None if the model or the task allows none."""
         manifest = self._manifest
-        if task_spec(manifest.model.task).target is not Target.CLASS or not len(self._labels):
+        if not (counts := self._class_counts(self.client.train)):
             return None
-        labels = np.array([self._labels[index] for index in self.client.train], np.int64)
-        counts = np.bincount(labels, minlength=len(manifest.model.labels)).tolist()
         shifted = with_class_prior(received.adapter, manifest.spec, counts, has_closed_form_head=self._freezes_head)
         return None if shifted is None else replace(received, adapter=shifted)
 
-    def _personalize(self, received: ReceivedAdapter, alone: ReceivedAdapter | None) -> ReceivedAdapter:
+    def _class_counts(self, examples: Indices) -> list[int]:
+        """Count these examples by class, unless the task has no single classes."""
+        model = self._manifest.model
+        if task_spec(model.task).target is not Target.CLASS or not len(self._labels):
+            return []
+        labels = np.array([self._labels[index] for index in examples], np.int64)
+        return [*map(int, np.bincount(labels, minlength=len(model.labels)))]
+
+    def _personalize(self, received: ReceivedAdapter) -> ReceivedAdapter:
         """Fine-tune on the client's records and return the result, or the received adapter if training diverges."""
-        start = received if alone is None else replace(received, adapter=from_both(alone.adapter, received.adapter))
         try:
-            return self._trained(start, fine_tuning_stage(self._rounds)) if self._rounds else received
+            return self._trained(received, fine_tuning_stage(self._rounds)) if self._rounds else received
         except Diverged:
             return received
 

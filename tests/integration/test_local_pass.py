@@ -112,7 +112,9 @@ async def test_each_site_gets_one_model_from_the_best_round_and_a_table(run):
     config = await initialized(run, (), "rounds.num_rounds=2", "evaluation.min_delta=99", "evaluation.scored_answers=0")
     async with serving(config):
         first = await joined(run, "a", 96, "policy.may_send_gain=true", "compared_prompts=2")
-        hurried = await joined(run, "b", 96, "max_personalization_seconds=1e-6", "compared_prompts=0")
+        hurried = await joined(
+            run, "b", 96, "max_personalization_seconds=1e-6", "home=afterwards", "compared_prompts=0"
+        )
         await asyncio.gather(work(first), work(hurried))
         await check_a_killed_pass_resumes(first)
         summary = (await run("status", *OPERATOR, "--format=json")).out
@@ -151,7 +153,9 @@ async def test_each_site_gets_one_model_from_the_best_round_and_a_table(run):
 async def personalized_site(run, *settings):
     config = await initialized(run, (), "rounds.num_rounds=1", "evaluation.scored_answers=0", *settings)
     async with serving(config):
-        site = await joined(run, "a", 48, "compared_prompts=0", "policy.max_new_tokens=4", held_out=9)
+        site = await joined(
+            run, "a", 48, "home=afterwards", "compared_prompts=0", "policy.max_new_tokens=4", held_out=9
+        )
         await asyncio.gather(work(site), work(await joined(run, "b", 48, "home=off", "compared_prompts=0")))
     return site
 
@@ -168,6 +172,11 @@ async def test_the_local_pass_trains_the_highest_rank_that_fits_and_the_model_ha
         other = await joined(run, "b", 48, "policy.max_rank=12", "compared_prompts=0", held_out=0)
         await asyncio.gather(work(site, with_torch("tests.short_of_memory_trainer", "5", how)), work(other))
     assert {each.rank for each in stored(config).history[0].contributions} == {2}
+    assert not list(site.state_dir.glob("home-work/*/alone*")), "nobody has asked for the comparison"
+    model = (site.state_dir / "home/adapter_model.safetensors").read_bytes()
+    await run("personalize", "a")
+    assert (site.state_dir / "home/adapter_model.safetensors").read_bytes() == model
+    assert json.loads((site.state_dir / "local-only/raflora.json").read_text())["site_adapter"] == "alone"
     assert (trained_rank(site, "home"), trained_rank(site, "alone"), trained_rank(other, "home")) == (4, 4, 12)
     assert json.loads((site.state_dir / "home/adapter_config.json").read_text())["r"] == 16
 

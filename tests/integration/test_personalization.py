@@ -17,7 +17,6 @@ from raflora.cli.run.personalize import personalize
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import status_pb2
 from raflora.worker.agent.personalization import history
-from raflora.worker.agent.personalization.class_prior import MAX_SHIFT
 from raflora.worker.agent.personalization.on_demand import request_personalization
 from raflora.worker.agent.run import work
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
@@ -125,8 +124,8 @@ async def test_a_site_gets_a_stock_peft_folder_and_an_accurate_gain_report(
 @pytest.mark.torch
 async def test_a_site_keeps_its_class_prior_as_a_stock_peft_folder_if_that_scores_highest(tmp_path: Path) -> None:
     site = save_vit(tmp_path / "site")
-    train = [row for row in side_images(40, 0) if row["label"] == SIDES[1]]
-    test = [row for number, row in enumerate(side_images(60, 1)) if row["label"] == SIDES[1] or number < 4]
+    train = [row for number, row in enumerate(side_images(40, 0)) if row["label"] == SIDES[1] or number < 2]
+    test = [row for number, row in enumerate(side_images(60, 1)) if row["label"] == SIDES[1] or number < 8]
     for name, rows in (("train", train), ("test", test)):
         (site / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     # At this learning rate nothing is learned, so only the class prior can improve on the initial adapter.
@@ -144,12 +143,37 @@ async def test_a_site_keeps_its_class_prior_as_a_stock_peft_folder_if_that_score
     assert said[-1] == f"to use this site's personalized adapter, run `raflora predict {home.parent} FILE`"
     gain = await request_personalization(config.state_dir)
     assert (gain.kept, gain.personalization, told.gain.kept) == ("home", "class-prior", "home")
-    assert f"lack 1 of 2 classes ({SIDES[0]})" in gain.sentence
     assert "output bias shifted" in (home / "README.md").read_text()
     model = PeftModel.from_pretrained(ViTForImageClassification.from_pretrained(site), home).eval()
-    assert right_share(model, test) == gain.home == 30 / 32
+    assert right_share(model, test) == gain.home == 30 / 34
     bias = model.classifier.modules_to_save["default"].bias.tolist()
-    assert bias == pytest.approx([-MAX_SHIFT, math.log(2 * 20.1 / 20.2)], abs=1e-4)
+    assert bias == pytest.approx([math.log(2 * 1.1 / 21.2), math.log(2 * 20.1 / 21.2)], abs=1e-4)
+
+
+@pytest.mark.torch
+async def test_a_site_that_lacks_a_class_keeps_the_global_adapter_and_gets_the_others_by_name(tmp_path: Path) -> None:
+    site = save_vit(tmp_path / "site")
+    train = [row for row in side_images(40, 0) if row["label"] == SIDES[1]]
+    test = [row for number, row in enumerate(side_images(60, 1)) if row["label"] == SIDES[1] or number < 8]
+    for name, rows in (("train", train), ("test", test)):
+        (site / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    federation = federation_of(
+        tmp_path / "c", rounds__num_rounds=1, training__local_steps=1, training__learning_rate=1e-9
+    )
+    async with serving(federation) as address:
+        config = site_in(site, address, DataConfig(train=str(site / "train.jsonl"), test=str(site / "test.jsonl")))
+        await worked(config)
+
+    def weights(name: str) -> bytes:
+        return (config.state_dir / name / "adapter_model.safetensors").read_bytes()
+
+    assert not times_in(config.state_dir / history.WORK), "nobody has asked for the comparison"
+    assert weights("home") == weights("adapter")
+    gain = await request_personalization(config.state_dir)
+    assert (gain.kept, gain.home > gain.together) == ("together", True)
+    assert f"too few records of 1 of 2 classes ({SIDES[0]})" in gain.sentence
+    assert weights("home") == weights("adapter")
+    assert len({weights(name) for name in ("home", "personalized", "local-only")}) == 3
 
 
 @pytest.mark.nightly

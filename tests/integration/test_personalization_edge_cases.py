@@ -93,7 +93,7 @@ async def test_provisional_results_and_progress_are_reported(tmp_path: Path) -> 
     async with serving(federation) as address:
         where = config.coordinator.model_copy(update={"address": address})
         headed = without_torch("headed_trainer")
-        said = await worked(config.model_copy(update={"coordinator": where}), headed)
+        said = await worked(config.model_copy(update={"coordinator": where, "home": "afterwards"}), headed)
     # Each training gets 4 more of the 40 records right. There are four rounds, then one local fine-tuning.
     first, *provisional, last = [line for line in said if "local-only" in line and "%" in line]
     assert first.startswith("First result, on your 40 test records: global adapter ")
@@ -139,7 +139,7 @@ async def test_a_closed_form_head_stays_frozen_while_the_baseline_trains_its_own
     received = tmp_path / ("a" * 64)
     try:
         loaded = replace(await trainer.load(load), num_test_examples=num_test_examples)
-        context = PersonalizationContext(config, trainer, loaded, past)
+        context = PersonalizationContext(config, trainer, loaded, past, is_asked=True)
         received.write_bytes(encode(initial_adapter(context.spec, RANK, 0)))
         await personalize_adapter(context, Evaluate(str(received), RANK, 1.0, "float32"))
     finally:
@@ -172,22 +172,27 @@ async def bench(folder: Path, *mishaps: str, has_head: bool = False) -> AsyncIte
         await trainer.stop()
 
 
-async def test_no_baseline_is_trained_until_there_are_enough_test_records(tmp_path: Path) -> None:
+async def test_the_baseline_needs_a_request_and_enough_test_records_and_changes_no_model(tmp_path: Path) -> None:
     received = tmp_path / ("a" * 64)
     handed = Evaluate(str(received), RANK, 1.0, "float32")
     async with bench(tmp_path, has_head=True) as site:
         received.write_bytes(encode(initial_adapter(site.spec, RANK, 0)))
-        gain = await personalize_adapter(replace(site, loaded=replace(site.loaded, num_test_examples=3)), handed)
-        assert gain.sentence.startswith("Cannot compare")
+        few = replace(site, loaded=replace(site.loaded, num_test_examples=3), is_asked=True)
+        gain = await personalize_adapter(few, handed)
+        assert (gain.sentence.startswith("Cannot compare"), gain.kept) == (True, "together")
         assert not list(site.work.rglob("alone*"))
-        assert "the global adapter, fine-tuned locally." in (site.config.state_dir / "home/README.md").read_text()
 
-        data = site.config.data.model_copy(update={"test": "more.csv"})
-        config = site.config.model_copy(update={"data": data})
-        await personalize_adapter(
-            replace(site, config=config, loaded=replace(site.loaded, num_test_examples=40)), handed
-        )
-        assert list(site.work.rglob("alone*"))
+        (site.config.state_dir / "home/gain.json").unlink()
+        enough = replace(site, loaded=replace(site.loaded, num_test_examples=40))
+        gain = await personalize_adapter(enough, handed)
+        assert (gain.kept, gain.num_records, "run `raflora personalize" in gain.sentence) == ("home", 0, True)
+        assert not list(site.work.rglob("alone*"))
+        weights = site.config.state_dir / "home/adapter_model.safetensors"
+        before = weights.read_bytes()
+
+        gain = await personalize_adapter(replace(enough, is_asked=True), handed)
+        assert gain.alone > gain.home
+        assert weights.read_bytes() == before
 
 
 def second_hangs(site: PersonalizationContext) -> bool:

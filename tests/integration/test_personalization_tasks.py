@@ -82,6 +82,6 @@ async def test_the_baseline_is_not_cut_off_with_the_federation(
     settings |= {"training__local_steps": 1, "training__learning_rate": 1e-5, "evaluation__metric": "balanced_accuracy"}
     settings |= {"rounds__evaluate_every": 0}  # the training tasks name the metric too
     gain, _ = await federated(tmp_path, records, **settings)
-    assert (gain.metric, gain.kept, gain.alone) == ("balanced_accuracy", "alone", 1.0)
-    assert "lack 2 of 8 classes (a, the)" in (tmp_path / "ada/home/README.md").read_text()
+    assert (gain.metric, gain.kept, gain.alone) == ("balanced_accuracy", "together", 1.0)
+    assert "too few records of 7 of 8 classes" in (tmp_path / "ada/home/README.md").read_text()
     await check_predictions(tmp_path, gain, capsys)

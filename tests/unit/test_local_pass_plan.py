@@ -22,7 +22,6 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     interpolated,
     next_lower,
     plan_for,
-    reconsidered,
     truncated,
     with_slice_of,
 )
@@ -107,8 +106,8 @@ def test_a_model_is_truncated_to_its_strongest_directions():
     np.testing.assert_allclose(function_of(model), left[:, :4] * strengths[:4] @ right[:4], atol=1e-4)
 
 
-def choose_by_loss(losses, alone=()):
-    return choose({fraction: Evidence(own) for fraction, own in losses.items()}, Evidence(alone) if alone else None)
+def choose_by_loss(losses):
+    return choose({fraction: Evidence(own) for fraction, own in losses.items()})
 
 
 def test_right_answers_decide_before_facts_and_facts_before_the_loss():
@@ -122,25 +121,17 @@ def test_right_answers_decide_before_facts_and_facts_before_the_loss():
     assert chosen(right=(1, 6, 2), known=(10, 20, 30)) == Choice(Kept.HOME, 0.5)
 
 
-def test_a_baseline_with_a_lower_loss_and_fewer_right_answers_is_not_kept():
-    own = {0.0: Evidence([2.0] * 11, [1] * 11)}
-    assert choose(own, Evidence([1.0] * 11, [1] + [0] * 10)).kept is Kept.TOGETHER
-    assert choose({0.0: Evidence([1.0] * 11, [1] + [0] * 10)}, own[0.0]).kept is Kept.ALONE
-
-
 @pytest.mark.parametrize(
-    ("losses", "alone", "expected"),
+    ("losses", "expected"),
     [
-        ((4, 2, 1), [], Choice(Kept.HOME, 0.75)),
-        ((4, 1, 2), [], Choice(Kept.HOME, 0.5)),
-        ((1, 2, 3), [], Choice(Kept.TOGETHER, 0.5)),
-        ((4, 2, 1), [0.1, 1.7] * 3, Choice(Kept.HOME, 0.75)),
-        ((4, 2, 1), [0.8, 0.9] * 3, Choice(Kept.ALONE, 0.75)),
+        ((4, 2, 1), Choice(Kept.HOME, 0.75)),
+        ((4, 1, 2), Choice(Kept.HOME, 0.5)),
+        ((1, 2, 3), Choice(Kept.TOGETHER, 0.5)),
     ],
 )
-def test_the_lowest_loss_wins_but_the_baseline_only_with_a_clear_lead(losses, alone, expected):
+def test_the_lowest_loss_wins(losses, expected):
     by_fraction = {fraction: [loss] * 6 for fraction, loss in zip(FRACTIONS, losses, strict=True)}
-    assert choose_by_loss(by_fraction, alone) == expected
+    assert choose_by_loss(by_fraction) == expected
 
 
 @pytest.mark.parametrize("other", [0.0, 0.75])
@@ -158,20 +149,8 @@ def test_a_choice_needs_four_records(count, kept):
     assert choose_by_loss({fraction: [1 + fraction] * count for fraction in FRACTIONS}).kept is kept
 
 
-@pytest.mark.parametrize(
-    ("num_validation", "alone", "kept"),
-    [(3, [0.8, 0.9] * 2, Kept.ALONE), (3, [0.1, 1.7] * 2, Kept.HOME), (4, [0.8, 0.9] * 2, Kept.HOME)],
-)
-def test_test_records_choose_only_a_clearly_better_baseline_that_validation_could_not(num_validation, alone, kept):
-    choice = Choice(Kept.HOME, 0.75)
-    own = {Kept.HOME: Evidence([1.0] * 4)}
-    assert reconsidered(choice, num_validation, {**own, Kept.ALONE: Evidence(alone)}) == Choice(kept, 0.75)
-    assert reconsidered(choice, num_validation, own) == choice
-
-
-def test_a_site_whose_pass_has_diverged_compares_the_baseline_with_the_global_adapter():
-    assert choose_by_loss({0.0: [1.0] * 6}, [1.1, 1.2] * 3).kept is Kept.TOGETHER
-    assert choose_by_loss({0.0: [1.0] * 6}, [0.8, 0.9] * 3).kept is Kept.ALONE
+def test_a_site_whose_pass_has_diverged_keeps_the_global_adapter():
+    assert choose_by_loss({0.0: [1.0] * 6}).kept is Kept.TOGETHER
 
 
 @pytest.mark.parametrize("count", [4, 7, 30, 200])

@@ -4,7 +4,7 @@ import pytest
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.agent.personalization.local_only.baseline import searched_stages
-from raflora.worker.agent.personalization.messages import gain_sentence, lacking_classes_note
+from raflora.worker.agent.personalization.messages import gain_sentence, unmeasured_note
 from raflora.worker.agent.personalization.recipe import Stage
 from raflora.worker.agent.personalization.selection import (
     FEW_RECORDS,
@@ -13,6 +13,7 @@ from raflora.worker.agent.personalization.selection import (
     Personalization,
     choose,
     difference,
+    unmeasured_classes,
     with_better_personalization,
 )
 
@@ -33,37 +34,36 @@ def test_the_personalized_adapter_is_kept_if_another_is_only_slightly_better() -
 def test_a_lead_of_one_standard_error_decides_even_if_it_is_not_significant() -> None:
     assert choose(outcomes(alone=4, together=8, home=5, of=13)) is Adapter.TOGETHER
     told = gain_sentence(outcomes(alone=8, together=4, home=5, of=13))
-    assert "too close to tell). Local-only training scores higher here, so that adapter is kept." in told
+    assert "too close to tell). The local-only adapter knows nothing that other sites have taught" in told
 
 
 def test_the_class_prior_replaces_fine_tuning_only_if_it_scores_higher() -> None:
     fine_tuned = outcomes(alone=85, together=70, home=80)
     better = with_better_personalization(fine_tuned, right(90))
     assert (better.home, better.personalization) == (right(90), Personalization.CLASS_PRIOR)
-    assert (choose(fine_tuned), choose(better)) == (Adapter.ALONE, Adapter.HOME)
     for class_prior in ((), right(35), right(80)):
         assert with_better_personalization(fine_tuned, class_prior) == fine_tuned
     too_few = outcomes(0, 0, 0, of=FEW_RECORDS)
     assert with_better_personalization(too_few, right(9, FEW_RECORDS)) == too_few
 
 
-def test_classes_that_the_site_lacks_are_named_unless_it_keeps_the_global_adapter() -> None:
-    assert "lack 4 of 5 classes (a, c, d, e)" in lacking_classes_note(Adapter.HOME, "abcde", (0, 9, 0, 0, 0))
-    assert not lacking_classes_note(Adapter.TOGETHER, "ab", (0, 9))
-    assert not lacking_classes_note(Adapter.HOME, "ab", (1, 9))
-    assert not lacking_classes_note(Adapter.HOME, "ab", ())
+def test_a_class_is_measured_only_with_training_records_and_four_test_records() -> None:
+    assert unmeasured_classes(trained=(90, 0, 2, 40, 0), tested=(10, 0, 0, 3, 9)) == [1, 2, 3, 4]
+    assert unmeasured_classes(trained=(90, 1), tested=(4, 4)) == []
+    assert unmeasured_classes(trained=(90, 90), tested=()) == [0, 1]
+    assert "2 of 5 classes (a, c)" in unmeasured_note("ac", 5)
+    assert not unmeasured_note((), 5)
 
 
-def test_the_best_of_the_clearly_better_adapters_is_kept() -> None:
-    assert choose(outcomes(alone=95, together=50, home=80)) is Adapter.ALONE
-    assert choose(outcomes(alone=50, together=95, home=80)) is Adapter.TOGETHER
-    assert choose(outcomes(alone=95, together=99, home=80)) is Adapter.TOGETHER
+def test_the_local_only_adapter_is_never_kept() -> None:
+    assert choose(outcomes(alone=95, together=50, home=80)) is Adapter.HOME
+    assert choose(outcomes(alone=99, together=95, home=80)) is Adapter.TOGETHER
 
 
-def test_the_personalized_adapter_is_kept_with_few_records_or_one_class() -> None:
-    assert choose(outcomes(alone=10, together=0, home=0, of=FEW_RECORDS)) is Adapter.HOME
-    assert choose(Outcomes(right(100), right(0), right(0), num_classes=1)) is Adapter.HOME
-    assert choose(Outcomes((), (), ())) is Adapter.HOME
+def test_the_global_adapter_is_kept_with_few_records_or_one_class() -> None:
+    assert choose(outcomes(alone=0, together=0, home=10, of=FEW_RECORDS)) is Adapter.TOGETHER
+    assert choose(Outcomes(right(0), right(0), right(100), num_classes=1)) is Adapter.TOGETHER
+    assert choose(Outcomes((), (), ())) is Adapter.TOGETHER
 
 
 def test_the_confidence_interval_depends_on_the_records_where_the_adapters_differ() -> None:
@@ -94,7 +94,7 @@ def test_the_sentence_says_when_the_difference_is_not_significant() -> None:
 def test_the_sentence_says_when_local_only_training_is_better() -> None:
     told = gain_sentence(outcomes(alone=95, together=60, home=75))
     assert "local-only 95.0 %, personalized 75.0 % (-20.0 +/- " in told
-    assert told.endswith("Local-only training is better here, so that adapter is kept.")
+    assert told.endswith("to use it, pass STATE_DIR/local-only.")
 
 
 @pytest.mark.parametrize(

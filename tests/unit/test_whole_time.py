@@ -41,7 +41,7 @@ def test_the_options_of_init_change_the_plan(model, capsys):
     assert not any("rounds.max_passes" in note for note in found["assumed"]["notes"])  # a time limit adds no passes
 
 
-@pytest.mark.parametrize(("num_tests", "after"), [(4, 80 + 52 + 20 * 2 + 15), (8, 360 + 80 + 64 + 80 * 2 + 15)])
+@pytest.mark.parametrize(("num_tests", "after"), [(4, 80 + 52 + 20 * 2 + 15), (8, 80 + 64 + 64 * 2 + 15)])
 def test_the_whole_time_has_joining_the_evaluations_and_the_work_after_the_rounds(model, num_tests, after):
     config = CoordinatorConfig.model_validate(proposed_settings(ModelOptions(model), UpdateOptions(global_rank=4)))
     profile = Profile(4, 40, examples_per_second=1.0)
@@ -53,6 +53,5 @@ def test_the_whole_time_has_joining_the_evaluations_and_the_work_after_the_round
     found = whole_time(replace(inputs, growth=2.0), plan, timings)
 
     rounds = 9 * 41 + 10 * num_tests
-    baseline = 360 * (num_tests > 6)
     assert (found.joining_seconds, found.rounds_seconds, found.after_rounds_seconds) == (100, rounds, after)
-    assert found.longest_seconds == 100 + 2 * rounds + after + baseline
+    assert found.longest_seconds == 100 + 2 * rounds + after

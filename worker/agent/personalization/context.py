@@ -7,14 +7,15 @@ from pathlib import Path
 
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, AdapterSpec, initial_adapter
-from raflora.common.lora.codec import Layout, WireDtype, decode, encode
-from raflora.common.lora.core_matrix import core_spec, initial_cores
+from raflora.common.lora.codec import encode
+from raflora.common.lora.core_matrix import initial_cores
 from raflora.common.reports.counts import class_names
 from raflora.worker.agent.guard.policy import steps_of
 from raflora.worker.agent.personalization.data_digest import DataDigests, discard_stale_runs
 from raflora.worker.agent.personalization.history import BEST, WORK, ReceivedAdapter, TrainingHistory
 from raflora.worker.agent.personalization.recipe import Stage, fine_tuning_rounds, fine_tuning_stage, local_only
-from raflora.worker.agent.personalization.resumable_run import DTYPE, AdapterShape, OnStep, ResumableRun, ignore_step
+from raflora.worker.agent.personalization.resumable_run import AdapterShape, OnStep, ResumableRun, ignore_step
+from raflora.worker.agent.personalization.selection import unmeasured_classes
 from raflora.worker.agent.personalization.site_model import output_folder
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.agent.transport.downloads import REMAINDERS, SLICES, file_of
@@ -33,7 +34,12 @@ class PersonalizationContext:
     loaded: Loaded
     past: TrainingHistory
     digests: DataDigests = field(default_factory=DataDigests)  # of the data that the trainer has loaded
-    is_command: bool = False  # `raflora personalize` does the work, and not a worker
+    is_asked: bool = False  # by `raflora personalize`
+
+    @property
+    def compares(self) -> bool:
+        """Whether to train the local-only baseline, which takes as long as all rounds."""
+        return self.is_asked or self.config.asks_for_comparison
 
     @property
     def work(self) -> Path:
@@ -101,11 +107,6 @@ class PersonalizationContext:
         async with self.trainer.turn("home"):
             return await self.trainer.evaluate(request, lambda _: None)
 
-    def adapter_in(self, path: Path, lora_rank: int) -> Adapter:
-        """Read an adapter that was trained at this site."""
-        spec = core_spec(self.spec, lora_rank) if self.trains_core else self.spec
-        return decode(path.read_bytes(), Layout(spec, lora_rank, WireDtype(DTYPE)), "this site's adapter")
-
     def alone(self, lora_rank: int, scaling: float) -> AdapterShape:
         """Return the shape of a local-only adapter, which has no remainder."""
         return AdapterShape(lora_rank, scaling, trains_core=self.trains_core)
@@ -126,6 +127,13 @@ class PersonalizationContext:
         """The training records by class, or the entities by type; empty if the task has neither."""
         summary = self.loaded.summary
         return self.loaded.class_counts or (summary.class_counts if summary else ())
+
+    @property
+    def unmeasured_classes(self) -> Sequence[str]:
+        """The names of the classes whose loss this site could not see. Without counts, those are all."""
+        names = () if self.past.is_of_own_code else self.class_names
+        tested = self.loaded.summary.test_class_counts if self.loaded.summary else ()
+        return [names[number] for number in unmeasured_classes(self.class_counts or [0] * len(names), tested)]
 
     def steps_in(self, legs: Sequence[Stage]) -> Sequence[int]:
         """Return the number of steps in each stage."""

@@ -67,7 +67,7 @@ class CandidateEvaluator:
         """The per-record outcomes of all candidates evaluated so far."""
         outcomes = self._measured()
         if self.model is None:
-            return outcomes
+            return replace(outcomes, kept=Kept.TOGETHER) if self._context.unmeasured_classes else outcomes
         made_by = self.model.personalization if self._is_finished(Kept.HOME) else outcomes.personalization
         return replace(outcomes, kept=self.model.kept, personalization=made_by)
 

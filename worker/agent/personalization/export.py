@@ -26,9 +26,10 @@ from raflora.worker.trainer_protocol import Evaluate, Loaded
 
 HOME = "home"  # the output folder, inside the state folder
 GLOBAL_COPY = "adapter"  # beside it: the federation's best adapter
+OFFERED = {Kept.HOME: "personalized", Kept.ALONE: "local-only"}  # likewise: trained, but not the site's model
 CARD = "README.md"
 _METHOD = {
-    Kept.HOME: "the global adapter combined with this site's local-only adapter and fine-tuned locally",
+    Kept.HOME: "the global adapter, fine-tuned locally",
     Kept.TOGETHER: "the federation's global adapter",
     Kept.ALONE: "this site's local-only adapter",
 }
@@ -55,7 +56,6 @@ class ExportContents:
     sentence: str  # summary of the site's gain
     personalization: Personalization = Personalization.FINE_TUNING
     preprocessing: Preprocessing | None = None
-    has_baseline: bool = True  # fine-tuning started from a sum with the local-only adapter
     title: str = "Personalized adapter"
     round: int | None = None  # of the global adapter; None: the one that personalization starts from
     last_round: int | None = None  # of the federation, if the site's history may lack it
@@ -132,8 +132,6 @@ def _method(made: ExportContents, past: TrainingHistory) -> str:
         return "the global adapter with its output bias shifted toward this site's class shares"
     if made.kept is Kept.HOME and past.freezes_head:
         return "the global adapter, fine-tuned locally with its head frozen"
-    if made.kept is Kept.HOME and not made.has_baseline:
-        return "the global adapter, fine-tuned locally"
     return _METHOD[made.kept]
 
 

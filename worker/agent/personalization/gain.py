@@ -46,6 +46,7 @@ class Gain:
     personalization: Personalization = Personalization.FINE_TUNING  # how the adapter behind `home` was made
     metric: str = ""  # the name of the scores; empty if a custom script defines them, or if there are none
     lacking_classes: tuple[str, ...] = ()  # the classes or entity types that the training records lack
+    is_deferred: bool = False  # nobody has asked for the local-only baseline yet
     train_digest: str = ""  # as in DataDigests
     test_digest: str = ""
     # These are set after a language model's local pass.
@@ -53,7 +54,6 @@ class Gain:
     constant_answer: float | None = None  # the score of the best one
     loss_give_or_take: float | None = None  # like `give_or_take`
     max_seconds: float = 0.0  # the time limit under which it was made; 0: none
-    is_deferred: bool = False  # the worker has left the local-only baseline to `raflora personalize`
     retention: Retention | None = None  # of a chat model that the site keeps
     knowledge: Knowledge | None = None  # of that model, if the site has facts or questions
 

@@ -23,6 +23,10 @@ CUSTOM_SCRIPT_HINT = (
     'with home = "afterwards" in its settings this site\'s own code also makes an adapter of its own, and is told what '
     "the federation gained it: start it once more, while the coordinator still answers"
 )
+DEFERRED = (
+    "To see the gain over training alone, run `raflora personalize STATE_DIR`, which takes about as long as all rounds."
+)
+LOCAL_ONLY = "The local-only adapter knows nothing that other sites have taught; to use it, pass STATE_DIR/local-only."
 _NO_COMPARISON = "Cannot compare with local-only training: "
 _MORE_RECORDS = " More test records would help (data.test, or your script's evaluation data)."
 _NEW_RECORDS = (
@@ -49,16 +53,12 @@ def gain_sentence(outcomes: Outcomes) -> str:
         return f"{_NO_COMPARISON}{outcomes.untold}."
     if not outcomes.tell_something:
         return no_comparison(count, FEW_RECORDS, "all of one class" if outcomes.num_classes == 1 else "too few")
-    kept = choose(outcomes)
     name, scores = _compared(outcomes)
     if not outcomes.alone:
         score = f"{name} {_percent(share(scores))} %{_unit(outcomes)}"
         return f"On your {count} test records: {score}; no local-only baseline was trained."
-    is_clear = outcomes.difference(scores, than=outcomes.alone).is_clear
-    verdict = "is better" if is_clear else "scores higher"
-    ending = f" Local-only training {verdict} here, so that adapter is kept." if kept is Adapter.ALONE else ""
-    if not is_clear:
-        ending += _MORE_RECORDS
+    lead = outcomes.difference(scores, than=outcomes.alone)
+    ending = f" {LOCAL_ONLY}" * (-lead.mean > lead.standard_error) + _MORE_RECORDS * (not lead.is_clear)
     return f"On your {count} test records: {_comparison(outcomes)}.{ending}"
 
 
@@ -70,15 +70,12 @@ def no_comparison(count: int, few: int, why: str = "too few") -> str:
     return f"{_NO_COMPARISON}your {records} {why}.{_NEW_RECORDS.format(few) * (count <= few)}"
 
 
-def lacking_classes_note(kept: Adapter, labels: Sequence[str], class_counts: Sequence[int]) -> str:
-    """Return a sentence to append if the kept adapter neglects classes that the site lacks, otherwise ""."""
-    lacking = [printable(label) for label, count in zip(labels, class_counts, strict=False) if not count]
-    if kept is Adapter.TOGETHER or not lacking:
-        return ""
-    named = first_few(lacking, _MAX_NAMED_CLASSES)
-    return (
-        f" Your training records lack {len(lacking)} of {len(labels)} classes ({named}): the kept adapter "
-        "will often miss such records, so use the global adapter if they can occur."
+def unmeasured_note(classes: Sequence[str], num_classes: int) -> str:
+    """Return the sentence to append if the site keeps the global adapter because of these classes, otherwise ""."""
+    named = first_few([*map(printable, classes)], _MAX_NAMED_CLASSES)
+    return bool(classes) * (
+        f" This site keeps the global adapter: it has too few records of {len(classes)} of {num_classes} classes "
+        f"({named}) to see whether another model still finds them."
     )
 
 

@@ -105,7 +105,7 @@ async def request_personalization(
     has_new_opt_outs = gain is not None and has_other_opt_outs(gain.train_digest, digests.train)
     cached = gain and (gain if data is None else gain_for_data(gain, data, known.spared, digests))
     is_running = is_held(state_dir)
-    is_complete = cached and not lacks_baseline(cached, settings, is_command=not is_running)
+    is_complete = cached and not lacks_baseline(cached, settings, is_asked=True)
     if gain and not has_new_opt_outs and (changes or is_complete):
         return cached or gain
     _check_can_personalize(state_dir, known)
@@ -265,7 +265,7 @@ async def _in_this_process(
     trainer = TrainerProcess(limit_seconds, launch=config.launch, script=config.trainer, turns=turns)
     try:
         loaded = await load_as_trained(trainer, load, config)
-        context = PersonalizationContext(config, trainer, loaded, known, digests, is_command=True)
+        context = PersonalizationContext(config, trainer, loaded, known, digests, is_asked=True)
         if context.loaded.opt_outs:
             log.warning(context.loaded.opt_outs)
         gain = await work(context, context.start)

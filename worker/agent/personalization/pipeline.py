@@ -1,4 +1,4 @@
-"""The personalization pipeline: fine-tune locally, train a local-only baseline, then select, export and summarize.
+"""The personalization pipeline: fine-tune locally, select and export, then compare with a local-only baseline.
 
 This module never contacts the coordinator, and nothing that it produces leaves the site.
 """
@@ -20,7 +20,7 @@ from raflora.common.system.durable import write_durably
 from raflora.worker.adapter_files.model_record import record_in, write_origin
 from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.data_digest import DataDigests, discard_stale_runs, has_other_opt_outs
-from raflora.worker.agent.personalization.export import GLOBAL_COPY, HOME
+from raflora.worker.agent.personalization.export import GLOBAL_COPY, HOME, OFFERED
 from raflora.worker.agent.personalization.gain import Gain
 from raflora.worker.agent.personalization.history import TrainingHistory, absolute_data, held_out, is_same_split
 from raflora.worker.agent.personalization.local_pass.run import LocalPass
@@ -67,7 +67,7 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
         log.warning("this site's model is kept", changed=changes, to_make_a_new_one=command)
         return known
     if cached := gain_for_data(known, bench.config.data, bench.past.spared, bench.digests):
-        is_incomplete = lacks_baseline(cached, bench.config, is_command=bench.is_command)
+        is_incomplete = lacks_baseline(cached, bench.config, is_asked=bench.compares)
         return await make_model(bench, handed) if is_incomplete else cached
     return known if _is_only_comparison(known, bench) else await _score_model(bench, handed, known)
 
@@ -75,6 +75,8 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
 async def make_model(context: PersonalizationContext, start: Evaluate) -> Gain:
     """Make the site's model from this global adapter. An earlier one stays in use until this one is complete."""
     await asyncio.to_thread(settle_replacement, context.config.state_dir)
+    for name in OFFERED.values():  # they may be made from other data
+        await asyncio.to_thread(_delete_offered, context.config.state_dir / name)
     gain = await _compare_candidates(context, start, None)
     if context.loaded.is_chat_model:
         gain = replace(gain, retention=await _retention_of_output(context))
@@ -85,6 +87,11 @@ async def make_model(context: PersonalizationContext, start: Evaluate) -> Gain:
     await asyncio.to_thread(_write_gain, context.output, name, gain)
     await asyncio.to_thread(settle_replacement, context.config.state_dir)
     return gain
+
+
+def _delete_offered(folder: Path) -> None:
+    if (record := record_in(folder)) and record.site_adapter in OFFERED:
+        shutil.rmtree(folder)
 
 
 async def _retention_of_output(context: PersonalizationContext) -> Retention | None:
@@ -142,10 +149,10 @@ def _is_only_comparison(gain: Gain, context: PersonalizationContext) -> bool:
     return has_small_holdout and gain.num_records > 0 and gain.train_digest == context.digests.train
 
 
-def lacks_baseline(gain: Gain, config: WorkerConfig, *, is_command: bool) -> bool:
+def lacks_baseline(gain: Gain, config: WorkerConfig, *, is_asked: bool) -> bool:
     """Return whether this result has no baseline yet, and either the user asks for it or a time limit has grown."""
     has_more_time = 0 < gain.max_seconds < (config.max_personalization_seconds or inf)
-    return not gain.num_records and (has_more_time or (gain.is_deferred and is_command))
+    return not gain.num_records and (has_more_time or (gain.is_deferred and is_asked))
 
 
 def gain_for_data(gain: Gain, data: DataConfig, spared: str | None, digests: DataDigests | None = None) -> Gain | None:
@@ -168,7 +175,7 @@ def gain_for_data(gain: Gain, data: DataConfig, spared: str | None, digests: Dat
 def _tidy(run_dir: Path) -> None:
     """Delete intermediate files and earlier runs. The trained candidates stay, for evaluation on other records."""
     earlier = [folder for folder in run_dir.parent.glob("?" * _DIGEST_PREFIX_LENGTH) if folder != run_dir]
-    for folder in (run_dir / "first", *earlier):
+    for folder in earlier:
         shutil.rmtree(folder, ignore_errors=True)
     for name in (TOGETHER_FILE, CLASS_PRIOR_FILE):
         (run_dir / name).unlink(missing_ok=True)
@@ -190,7 +197,7 @@ def stored_gain_key(state_dir: Path) -> str:
     """Return a key for the global adapter and test records of the stored gain, or "" if there is none."""
     try:
         content = json.loads((state_dir / HOME / GAIN_FILE).read_bytes())
-        return f"{content['of']} {content.get('records', '')} {content.get('train_digest', '')}"
+        return " ".join([content["of"], *(str(content.get(key)) for key in ("records", "train_digest", "is_deferred"))])
     except OSError, ValueError, KeyError, TypeError:
         return ""
 

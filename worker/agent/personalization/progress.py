@@ -18,7 +18,6 @@ _PHASES = {
     "training on at home": "local fine-tuning",
     "training alone, to compare": "training the local-only baseline",
     "training alone, with other settings": "improving the local-only baseline",
-    "training on at home, with what was learnt alone": "fine-tuning the combined adapter",
 }
 _WRITE_SECONDS = 0.5  # minimum interval between file updates; readers poll at the same interval
 _LOG_SECONDS = 60.0  # interval between progress lines in the worker's log

@@ -1,6 +1,7 @@
 """What every personalization does, whichever plan trains its candidates: progress, scoring and the export."""
 
 import asyncio
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -9,7 +10,7 @@ from raflora.common.lora.target_range import in_standard_units
 from raflora.common.system.durable import write_durably
 from raflora.worker.adapter_files.peft_format import read_peft_folder
 from raflora.worker.agent.personalization.context import PersonalizationContext
-from raflora.worker.agent.personalization.export import HOME, ExportContents, write_personalized
+from raflora.worker.agent.personalization.export import HOME, OFFERED, ExportContents, write_personalized
 from raflora.worker.agent.personalization.gain import Gain
 from raflora.worker.agent.personalization.initialization import strongest_first
 from raflora.worker.agent.personalization.progress import ProgressReporter
@@ -19,6 +20,7 @@ from raflora.worker.agent.personalization.selection import Personalization
 from raflora.worker.trainer_protocol import Evaluate, Evaluated, ModelOrder
 
 MAX_SCORED_RECORDS = 200  # of each part; four models answer the test records
+_NOT_KEPT = "This is not the site's model: it may have lost what only other sites have taught."
 
 
 @dataclass(frozen=True)
@@ -52,18 +54,24 @@ class Runner:
         plan = replace(plan, max_examples=MAX_SCORED_RECORDS, max_new_tokens=min(plan.max_new_tokens or most, most))
         return await self.context.evaluate(replace(located, plan=plan, part=part))
 
-    async def export(self, located: Evaluate, gain: Gain, *, has_baseline: bool = False) -> None:
+    async def export(self, located: Evaluate, gain: Gain) -> None:
         """Write the kept candidate to the output folder, unless the site's model is finished."""
         if self.model is None:
-            await asyncio.to_thread(self._export, located, gain, has_baseline)
+            await asyncio.to_thread(self._write, self.context.output, located, gain)
 
-    def _export(self, located: Evaluate, gain: Gain, has_baseline: bool) -> None:
+    async def offer(self, candidates: Mapping[str, Evaluate], gain: Gain) -> None:
+        """Write each trained candidate that is not kept to a folder with its name."""
+        for kept, name in OFFERED.items():
+            if kept in candidates and kept is not gain.kept:
+                offered = replace(gain, kept=kept, sentence=_NOT_KEPT)
+                await asyncio.to_thread(self._write, self.context.config.state_dir / name, candidates[kept], offered)
+
+    def _write(self, folder: Path, located: Evaluate, gain: Gain) -> None:
         context = self.context
         contents = ExportContents.read(located, gain.kept, gain.sentence, context.loaded, context.config)
         if context.past.has_local_pass and gain.kept is not Kept.TOGETHER:
             contents = replace(contents, adapter=strongest_first(contents.adapter))
-        contents = replace(contents, personalization=gain.personalization, has_baseline=has_baseline)
-        write_personalized(context.output, contents, context.past)
+        write_personalized(folder, replace(contents, personalization=gain.personalization), context.past)
 
 
 def stored_for_trainer(folder: Path, order: ModelOrder, file: Path) -> Evaluate:

@@ -98,7 +98,7 @@ class PersonalizationScheduler:
         is_fit = loaded.device != "cpu" and not self._worker.config.launch.is_group
         # A custom training loop may be slow to notice that a round has started.
         self._uses_idle_time = not self._is_custom_script and (mode == "meanwhile" or (mode == "auto" and is_fit))
-        self._uses_idle_time &= loaded.num_test_examples > FEW_RECORDS  # or no baseline is needed
+        self._uses_idle_time &= self._worker.config.asks_for_comparison and loaded.num_test_examples > FEW_RECORDS
 
     async def meanwhile(self, poll: Coroutine[Any, Any, PollResult]) -> PollResult:
         """Await the poll. Until a poll returns a task, the idle GPU trains the local-only baseline."""
@@ -229,7 +229,9 @@ class PersonalizationScheduler:
             await self._worker.trainer.stop()
             self._loaded = loaded = await self._worker.trainer.load(known.federation.load)
             self._opt_outs = stamp
-        return PersonalizationContext(self._worker.config, self._worker.trainer, loaded, known, self._digests)
+        config = self._worker.config
+        is_asked = history.is_asked(config.state_dir)
+        return PersonalizationContext(config, self._worker.trainer, loaded, known, self._digests, is_asked)
 
     def _has_new_opt_outs(self) -> bool:
         return opt_out_stamp(self._worker.config.data) != self._opt_outs

@@ -1,9 +1,12 @@
-"""Selection of the adapter that a site keeps: the local-only, the global or the personalized one.
+"""Selection of the adapter that a site keeps: the global or the personalized one.
+
+A site's model gives up only what the site can measure. So it is never the local-only adapter, which knows nothing of
+the other sites, and it is the global one unless the site's test records can show a loss on every class.
 
 The personalized adapter is the fine-tuned one, or the one with the site's class prior if that scores higher.
 
 Small test splits are noisy: in simulations, always keeping the personalized adapter beat keeping the highest score.
-Another candidate therefore wins only if its lead exceeds one standard error of a paired comparison. A 95% confidence
+The global one therefore wins only if its lead exceeds one standard error of a paired comparison. A 95% confidence
 interval would be too strict for a choice: on a small split it ignores leads of twenty points.
 """
 
@@ -11,6 +14,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from itertools import zip_longest
 from statistics import stdev
 
 FEW_RECORDS = 10  # with this many test records or fewer, no comparison is made
@@ -49,7 +53,7 @@ class Outcomes:
     personalization: Personalization = Personalization.FINE_TUNING  # how the adapter behind `home` was made
     metric: str = ""  # empty if a custom script defines the scores
     record_weight: float = 0.0  # how far one record can move the sum of the scores; 0: not known
-    kept: Adapter | None = None  # the choice, if other records have made it
+    kept: Adapter | None = None  # the choice, if these scores may not make it
 
     def of(self, adapter: Adapter) -> Sequence[float]:
         """Return the scores of one candidate."""
@@ -149,11 +153,17 @@ def is_better_baseline(outcomes: Outcomes, attempt: Sequence[float]) -> bool:
     return lead.mean > lead.standard_error
 
 
+def unmeasured_classes(trained: Sequence[int], tested: Sequence[int]) -> list[int]:
+    """Return the classes that a site does not train, or has too few test records of to see that they are lost."""
+    counts = enumerate(zip_longest(trained, tested, fillvalue=0))
+    return [number for number, (in_train, in_test) in counts if not in_train or in_test < MIN_CLEAR_VALUES]
+
+
 def choose(outcomes: Outcomes) -> Adapter:
-    """Return the personalized adapter, unless another candidate leads it by more than one standard error."""
-    if outcomes.kept or not outcomes.tell_something:
+    """Return the personalized adapter, unless it cannot be compared or the global one leads by a standard error."""
+    if outcomes.kept or outcomes.untold:  # a script that cannot be scored has asked for its own adapter
         return outcomes.kept or Adapter.HOME
-    others = [adapter for adapter in (Adapter.TOGETHER, Adapter.ALONE) if outcomes.of(adapter)]
-    found = {adapter: outcomes.difference(outcomes.of(adapter), than=outcomes.home) for adapter in others}
-    better = [adapter for adapter in others if found[adapter].mean > found[adapter].standard_error]
-    return max(better, key=lambda adapter: share(outcomes.of(adapter)), default=Adapter.HOME)
+    if not outcomes.tell_something:
+        return Adapter.TOGETHER
+    lead = outcomes.difference(outcomes.together, than=outcomes.home)
+    return Adapter.TOGETHER if lead.mean > lead.standard_error else Adapter.HOME

@@ -19,8 +19,8 @@ from raflora.common.system.threads import single_threaded_blas
 from raflora.common.telemetry.metric_names import WHOLE_ANSWERS
 from raflora.worker.agent.personalization.initialization import strongest_first, with_frozen_directions
 from raflora.worker.agent.personalization.recipe import Stage, single_run
-from raflora.worker.agent.personalization.selection import MIN_CLEAR_VALUES, difference, mean_difference
 from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.personalization.selection import difference, mean_difference
 
 # Of the way from the global adapter to the end of the pass. The last quarter hardly helps the site's own records, and
 # the further it goes, the more the adapter forgets of the other sites' records.
@@ -154,25 +154,16 @@ def interpolated(start: SiteAdapter, update: Adapter, fraction: float) -> SiteAd
     return SiteAdapter(Adapter(modules, tensors), frozen)
 
 
-def choose(candidates: Mapping[float, Evidence], alone: Evidence | None = None) -> Choice:
+def choose(candidates: Mapping[float, Evidence]) -> Choice:
     """Choose among the adapters at FRACTIONS, or only the global one if the pass has diverged or was not needed.
 
     The validation records are few, and do not show what an adapter forgets. So a site leaves the usual fraction only
-    for one that is clearly better, and the same holds for the local-only adapter.
+    for one that is clearly better, and the local-only adapter is no candidate.
     """
     best = USUAL_FRACTION if USUAL_FRACTION in candidates else 0.0
     for fraction, evidence in candidates.items():
         best = fraction if evidence.beats(candidates[best]) else best
-    if alone and alone.beats(candidates[best]):
-        return Choice(Kept.ALONE, best or USUAL_FRACTION)
     return Choice(Kept.HOME if best else Kept.TOGETHER, best or USUAL_FRACTION)
-
-
-def reconsidered(choice: Choice, num_validation: int, tested: Mapping[str, Evidence]) -> Choice:
-    """Keep a baseline that is clearly better on the test records, if the validation records are too few to show it."""
-    if num_validation >= MIN_CLEAR_VALUES or Kept.ALONE not in tested:
-        return choice
-    return replace(choice, kept=Kept.ALONE) if tested[Kept.ALONE].beats(tested[choice.kept]) else choice
 
 
 def next_lower(too_high: int, *, own: int) -> int:

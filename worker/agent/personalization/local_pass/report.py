@@ -8,7 +8,7 @@ from raflora.common.telemetry.metric_names import CHANCE
 from raflora.common.text.durations import approximate_duration
 from raflora.worker.agent.personalization.gain import TITLES, Gain, ModelScore, score_text, score_title
 from raflora.worker.agent.personalization.local_pass.plan import Choice
-from raflora.worker.agent.personalization.messages import no_comparison
+from raflora.worker.agent.personalization.messages import LOCAL_ONLY, no_comparison
 from raflora.worker.agent.personalization.recipe import Stage
 from raflora.worker.agent.personalization.selection import (
     PSEUDO_RECORDS,
@@ -32,10 +32,6 @@ WARM_START = "The gain includes the federation's warm start, since the local-onl
 NO_TIME = (
     f"The local-only baseline did not fit into {_LIMIT}, so the gain over training alone is not known. "
     f"To add it, run `raflora personalize STATE_DIR --set {_LIMIT}=0` after the worker has exited."
-)
-DEFERRED = (
-    "The local-only baseline was not trained, since so few held-out records could hardly change that. To see the gain "
-    "over training alone, run `raflora personalize STATE_DIR` after the worker has exited."
 )
 _FORGOTTEN = {
     Kept.HOME: "It knows the other sites' topics less well than the global adapter, which no site can measure.",
@@ -84,8 +80,10 @@ def gain_of(choice: Choice, scores: Mapping[str, Evaluated], num_held_out: int, 
     )
     if (alone := scores.get(Kept.ALONE)) is None:
         return gain
+    is_alone_better = share(alone.outcomes) > share(joined.outcomes) and choice.kept is not Kept.ALONE
     return replace(
         gain,
+        sentence=gain.sentence + f" {LOCAL_ONLY}" * is_alone_better,
         num_records=len(joined.outcomes),
         alone=share(alone.outcomes),
         together=share(scores[Kept.TOGETHER].outcomes),

@@ -1,4 +1,4 @@
-"""The agent's execution of the plan: the pass, the choice, the local-only baseline, and the comparison.
+"""The agent's execution of the plan: the pass, the choice, any local-only baseline, and the comparison.
 
 A site without a model gets the best adapter so far at once, so it can use that while the baseline trains.
 """
@@ -28,11 +28,11 @@ from raflora.worker.agent.personalization.local_pass.plan import (
     missed_share,
     next_lower,
     plan_for,
-    reconsidered,
     truncated,
     untrained,
     with_slice_of,
 )
+from raflora.worker.agent.personalization.messages import DEFERRED
 from raflora.worker.agent.personalization.recipe import Stage
 from raflora.worker.agent.personalization.runner import Runner
 from raflora.worker.agent.personalization.selection import Adapter as Kept
@@ -43,7 +43,6 @@ from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer_protocol import FACTS, TEST, TRAINED, UNDIVIDED, VALIDATION, CheckFacts, Evaluate, Evaluated
 
-_FEW_HELD_OUT = 30  # a third of them choose the model; the baseline takes as long as all rounds
 _PHASE = "training on at home"  # a released log event
 _NO_SPEED = "This site has trained no round, so its speed is unknown, and max_personalization_seconds cannot apply."
 
@@ -62,7 +61,6 @@ class LocalPass:
         self._rank = begun or max(received.lora_rank, min(self._global_rank, _highest_rank(context.config)))
         self._compares = context.loaded.num_test_examples > too_few_to_compare(has_local_pass=True)
         self._located: dict[str, Evaluate] = {Kept.TOGETHER: received}
-        self._evidence: dict[float, Evidence] = {}
         self._notes: list[str] = []
 
     async def run(self) -> Gain:
@@ -81,24 +79,23 @@ class LocalPass:
     async def _run(self) -> Gain:
         planned, alone = self._stages()
         own = await self._for_what_is_left(planned)
-        is_cut = self._compares and alone is None
-        if is_deferred := own is None and alone is not None and self._may_defer_baseline:
-            alone = None
-            self._notes.append(report.DEFERRED)
+        is_deferred = self._compares and not self._context.compares
+        is_cut = self._compares and alone is None and not is_deferred
+        self._notes += [DEFERRED] * is_deferred
         if not self._context.past.plans:
             self._progress.answer(_NO_SPEED)
         elif self._model is None:
             words = report.time_sentence(own, alone, self._context.seconds_per_step, is_cut=is_cut)
             is_raised = own is not None and self._rank > self._received.lora_rank
             self._progress.answer(f"{words} {report.RAISED_RANK.format(self._rank)}" if is_raised else words)
-        choice = await (self._personalize(own) if own else self._keep_global_adapter())
+        choice = await self._personalize(own) if own else Choice(Kept.TOGETHER)
         if own and self._rank < self._global_rank:
             self._notes.append(report.LOWER_RANK.format(self._rank, self._global_rank))
         if self._runner.has_no_model:
             ready = report.ready_sentence(choice)
             await self._runner.export(self._located[choice.kept], Gain(ready, choice.kept))
             self._progress.answer(ready)
-        choice = await self._add_baselines(alone, choice)
+        await self._add_baselines(alone)
         if self._model:
             self._located[self._model.kept] = self._model.located
         scores: dict[str, Evaluated] = {}
@@ -106,25 +103,17 @@ class LocalPass:
             for name, located in self._located.items():
                 self._progress.answer(f"Scoring model {len(scores) + 1} of {len(self._located)} on the test records.")
                 scores[name] = await self._runner.score_part(located, TEST)
-            tested = {name: Evidence(each.losses, each.outcomes) for name, each in scores.items()}
-            choice = reconsidered(choice, len(self._evidence[0.0].losses), tested)
         choice = Choice(self._model.kept) if self._model else choice
         gain = report.gain_of(choice, scores, self._context.loaded.num_test_examples, self._notes)
         facts = await self._context.evaluate(CheckFacts(self._located[choice.kept], "Your model"))
         gain = replace(report.with_knowledge(gain, Knowledge.of(facts.sums)), is_deferred=is_deferred)
+        await self._runner.offer(self._located, gain)
         if self._model:
             return gain
         await self._runner.export(self._located[choice.kept], gain)
         shown = {title: self._located[name] for name, title in TITLES.items() if name in self._located.keys() - {BASE}}
         await write_compared_answers(self._context.config, self._context.trainer, self._context.loaded, shown)
         return replace(gain, max_seconds=self._context.config.max_personalization_seconds)
-
-    @property
-    def _may_defer_baseline(self) -> bool:
-        """Whether nobody has asked for the comparison, and few records would decide it."""
-        context = self._context
-        is_wanted = context.is_command or context.config.data.test or context.config.policy.may_send_gain
-        return not is_wanted and context.loaded.num_test_examples <= _FEW_HELD_OUT
 
     def _stages(self) -> tuple[Stage, Stage | None]:
         """Return the pass and any baseline within the time limit. A shortened baseline would flatter the federation."""
@@ -137,7 +126,7 @@ class LocalPass:
         if own.plan.local_steps > max_steps and not self._candidates.is_trained(Kept.HOME, own):
             own = plan_for(context.past.rounds, examples, max_steps).own
             self._notes.append(report.SHORTENED.format(own.plan.local_steps, plan.own.plan.local_steps))
-        if not self._compares:
+        if not (self._compares and context.compares):
             return own, None
         alone = plan.alone
         if context.past.federation.is_warm:  # replay would teach it the initial adapter's answers
@@ -163,21 +152,18 @@ class LocalPass:
             ]
         return needed
 
-    async def _keep_global_adapter(self) -> Choice:
-        self._evidence = {0.0: await self._on_validation(self._received)}
-        return Choice(Kept.TOGETHER)
-
     async def _personalize(self, stage: Stage) -> Choice:
+        evidence = {}
         try:
             start, update = await self._train_highest_rank(stage)
             for fraction in FRACTIONS:
                 located = await self._store(Kept.HOME, start, update, fraction) if fraction else self._received
                 facts = Knowledge.of((await self._runner.score_part(located, FACTS)).sums)
-                self._evidence[fraction] = replace(await self._on_validation(located), knowledge=facts)
+                evidence[fraction] = replace(await self._on_validation(located), knowledge=facts)
         except TaskFailed as error:
             self._drop_diverged(Kept.HOME, error)
-            return await self._keep_global_adapter()
-        choice = choose(self._evidence)
+            return Choice(Kept.TOGETHER)
+        choice = choose(evidence)
         await self._store(Kept.HOME, start, update, choice.fraction)
         return choice
 
@@ -208,25 +194,24 @@ class LocalPass:
                 break
         return None
 
-    async def _add_baselines(self, stage: Stage | None, choice: Choice) -> Choice:
-        """Add the base model and any local-only adapter to the candidates, and return the final choice."""
+    async def _add_baselines(self, stage: Stage | None) -> None:
+        """Add the base model and any local-only adapter to the models that are compared."""
         if not self._compares:
-            return choice
+            return
         start = await asyncio.to_thread(untrained, self._context.spec, rank=self._rank, global_rank=self._global_rank)
         self._located[BASE] = replace(await self._candidates.store(BASE, replace(start, remainder={})), is_base=True)
         if stage is None:
-            return choice
+            return
         try:
             update = await self._train(Kept.ALONE, start, stage, "training alone, to compare")
-            alone = await self._on_validation(await self._store(Kept.ALONE, start, update, 1.0))
+            await self._on_validation(await self._store(Kept.ALONE, start, update, 1.0))  # raises if it has diverged
         except TaskFailed as error:
             self._drop_diverged(Kept.ALONE, error)
-            return choice
+            return
         if Kept.HOME in self._located:
             self._notes.append(report.FEWER_PASSES)
         if self._context.past.federation.is_warm:
             self._notes.append(report.WARM_START)
-        return choose(self._evidence, alone)
 
     async def _train(self, name: Kept, start: SiteAdapter, stage: Stage, phase: str) -> Adapter:
         if not self._candidates.is_trained(name, stage):
