@@ -394,8 +394,8 @@ class WorkerConfig(Section):
     policy: SitePolicy = SitePolicy()
     privacy_ledger: Literal["own"] | Path | None = None
     """The `privacy.json` of another worker with the same data, with which this worker shares one privacy budget for
-    good. Joining sets it if it finds one. `own`: keep a separate ledger in `state_dir`. Unset: separate, unless one
-    `raflora worker` serves several federations from the same data."""
+    good. `own`: keep a separate ledger in `state_dir`. Unset: that of any worker which this user has started on the same
+    file with a budget."""
     policy_file: Path | None = None
     """Separate site policy file with the same keys as `[policy]`, for the person responsible for the data. If both
     set a key, the stricter value applies. Unset: only `[policy]` applies."""

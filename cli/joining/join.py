@@ -174,7 +174,7 @@ async def _confirmed(
     measures = has_gpu_device() or (has_rank and not draft.trainer.script and not draft.launch.is_group)
     added |= {"rank": RANK_WITHOUT_GPU} if has_rank and not measures else {}
     settings = settings | added | settings | parse_overrides(consent_settings(effective, handshake))
-    settings = _of_other_worker(effective, handshake) | settings
+    settings = _of_other_worker(effective) | settings
     # A site that has trained on these records keeps its test split, and its worker warns about any overlap.
     may_group = is_new_data and (bool(inherited) or not has_sent_results(draft.state_dir))
     may_change = is_new_data or not has_sent_results(draft.state_dir)
@@ -191,9 +191,9 @@ async def _confirmed(
     return settings, measures and not chosen.rank and not chosen.evaluator
 
 
-def _of_other_worker(config: WorkerConfig, handshake: HandshakeResult) -> Settings:
-    """Return the ledger and the opt-outs of a worker that has the same data in another federation."""
-    if (other := worker_with_same_data(config, handshake.federation)) is None:
+def _of_other_worker(config: WorkerConfig) -> Settings:
+    """Return the ledger and the opt-outs of a worker that has the same data."""
+    if (other := worker_with_same_data(config)) is None:
         return {}
     found = {"privacy_ledger": str(other.ledger), "data.opt_out": other.opt_out}
     return {key: value for key, value in found.items() if value}

@@ -16,7 +16,7 @@ from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.agent.auth.identity import lock_state_dir
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.privacy.ledger import FILE as LEDGER
-from raflora.worker.agent.privacy.shared_ledger import data_path, is_same_ledger
+from raflora.worker.agent.privacy.shared_ledger import data_path, is_same_ledger, separate_budgets
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
 
@@ -109,10 +109,7 @@ def _with_shared_ledgers(workers: Mapping[Path, WorkerConfig]) -> Mapping[Path, 
             found[file] = config.model_copy(update={"privacy_ledger": shared})
             log.info("one privacy budget spans the federations with this data", settings=str(file), ledger=str(shared))
         elif not is_same_ledger(own.parent, shared.parent):
-            raise ConfigError(
-                f"{file}: another worker spends a separate privacy budget on the same data, so their epsilons add up; "
-                f'set privacy_ledger = "{shared}" to share one, or "own" to confirm this'
-            )
+            raise separate_budgets(shared, str(file))
     return found
 
 

@@ -6,7 +6,6 @@ from pathlib import Path
 import openpyxl
 import pandas as pd
 import pytest
-from structlog.testing import capture_logs
 
 from raflora.worker.config import DataConfig
 from raflora.worker.data.site.opt_outs import without_opt_outs
@@ -184,11 +183,10 @@ def test_other_ids_stay_apart():
     assert len({canonical_id(written_id(each)) for each in ids}) == len(ids)
 
 
-def test_leading_zeros_count_only_if_one_file_has_both_forms(tmp_path):
+def test_an_entry_stands_for_its_id_with_any_leading_zeros(tmp_path):
     assert removed_by(written(tmp_path, "17\n"), ["1", "17.0", "17", "2"]) == {"17.0", "17"}
-    with capture_logs() as logs:
-        assert removed_by(written(tmp_path, "17\n"), ["1", "017", "17"]) == {"17"}
-    assert "only in leading zeros" in logs[0]["event"]
+    for entry in "17\n", "00017\n":
+        assert removed_by(written(tmp_path, entry), ["1", "00017", "17"]) == {"00017", "17"}
     assert removed_by(written(tmp_path, "0017\n"), ["1", "017", "17", "2"]) == {"017", "17"}
     assert removed_by(written(tmp_path, "17\n"), ["017", "1", "17"], test="another file") == {"017", "17"}
 

@@ -22,6 +22,7 @@ from raflora.worker.agent.privacy.ledger import (
     unit_of_ledger,
 )
 from raflora.worker.agent.privacy.report import report_on
+from raflora.worker.agent.privacy.shared_ledger import set_up_ledger
 from raflora.worker.agent.privacy.units import settings_digest
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
@@ -67,6 +68,22 @@ def test_one_service_shares_the_ledger_of_the_same_data(tmp_path):
     spend(tmp_path / "a", BUDGET, TASK, 500, "before")
     with pytest.raises(ConfigError, match="their epsilons add up"):
         _with_shared_ledgers(workers)
+
+
+def test_workers_that_are_started_separately_share_the_budget_of_their_data(tmp_path):
+    workers = [site(tmp_path, name) for name in "abc"]
+    separate = site(tmp_path, "d").model_copy(update={"privacy_ledger": "own"})
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(set_up_ledger, [separate, *workers]))
+    for number, config in enumerate(workers):
+        spend(config.state_dir, BUDGET, replace(TASK, manifest_digest=str(number)), 500, "now")
+        set_up_ledger(config)  # a restart
+    assert [len(entries_in(config.state_dir)) for config in (*workers, separate)] == [3, 3, 3, 0]
+
+    earlier = site(tmp_path, "e")
+    spend(earlier.state_dir, BUDGET, TASK, 500, "before")
+    with pytest.raises(ConfigError, match="their epsilons add up"):
+        set_up_ledger(earlier)
 
 
 def test_a_count_has_the_noise_that_the_ledger_says_and_is_drawn_once_per_data(tmp_path):

@@ -232,7 +232,7 @@ class Agent:
         log.info("loading", base_model=model.base_model, task=model.task, coordinator=handshake.software_version)
         if is_older(handshake.software_version, than=software_version()):
             log.warning("the coordinator is older than this worker: upgrade it first", worker=software_version())
-        await asyncio.to_thread(set_up_ledger, config, handshake.federation)
+        await asyncio.to_thread(set_up_ledger, config)
         await self._refuse_unless(lambda: check_budget_is_kept(config, handshake.epsilon))
         self._opt_outs = opt_out_stamp(config.data)
         before = await asyncio.to_thread(compute_data_stamp, config, model.task)

@@ -330,9 +330,7 @@ def load_split(
         given = _fingerprinter_for(split, nothing, preparation)
         warn_overlap(*split.rows, config, given, has_classes=nothing.has_classes or not reading.task)
     replaced = _warn_replaced_after_training(split, history, sources[0])
-    trained, tested, opt_outs = without_opt_outs(
-        *split.rows, config, has_budget=has_budget, state_dir=history.state_dir
-    )
+    trained, tested, opt_outs = without_opt_outs(*split.rows, config, state_dir=history.state_dir)
     return split.only([*trained, *tested]), opt_outs, replaced
 
 

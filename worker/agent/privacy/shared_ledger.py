@@ -1,27 +1,28 @@
 """One privacy budget for the workers that serve several federations from the same data. Blocking.
 
-A worker with a budget leaves a note in the user's cache folder, by which a later join finds its ledger.
+A worker with a budget leaves a note in the user's cache folder, by which every other worker on that data finds its
+ledger, at a join and at each start.
 """
 
+import fcntl
 import json
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 
-from raflora.common.auth.identity_folder import AUTHORITY_FILE
-from raflora.common.errors import RafloraError
+from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.system.durable import write_durably
-from raflora.worker.agent.auth.certificates import identity_in
 from raflora.worker.agent.gpu_sharing.devices import cache_folder
-from raflora.worker.agent.privacy.ledger import FILE, LedgerDamaged, ledger_file, share_ledger
+from raflora.worker.agent.privacy.ledger import LedgerDamaged, entries_in, ledger_file, share_ledger
 from raflora.worker.config import WorkerConfig
 from raflora.worker.readers.folders import root_of
 
 
 @dataclass(frozen=True)
 class OtherWorker:
-    """What a join takes over from a worker with the same data."""
+    """What a new worker takes over from a worker with the same data."""
 
     ledger: Path
     opt_out: str  # its list of opt-outs; empty if it has none
@@ -35,30 +36,41 @@ def data_path(config: WorkerConfig) -> str:
     return str(path.resolve()) if path.parent.exists() else config.data.train
 
 
-def set_up_ledger(config: WorkerConfig, federation: str) -> None:
-    """Share the ledger if the settings say so, and leave the note. Raises LedgerDamaged or ConfigError."""
+def set_up_ledger(config: WorkerConfig) -> None:
+    """Share the ledger that the settings name or that has the same data, and leave the note.
+
+    Raises LedgerDamaged or ConfigError.
+    """
     if isinstance(config.privacy_ledger, Path):
         share_ledger(config.state_dir, config.privacy_ledger.expanduser())
-    if data := data_path(config):
-        state_dir = str(config.state_dir.resolve())
-        note = {"state_dir": state_dir, "federation": _federation_key(config, federation)}
-        note["opt_out"] = str(config.data.opt_out.expanduser().absolute()) if config.data.opt_out else ""
-        with suppress(OSError, RafloraError):  # a service may have no home folder; its operator sets privacy_ledger
+    if not (data := data_path(config)):
+        return
+    state_dir = str(config.state_dir.resolve())
+    opt_out = str(config.data.opt_out.expanduser().absolute()) if config.data.opt_out else ""
+    note = {"state_dir": state_dir, "opt_out": opt_out, "is_separate": config.privacy_ledger == "own"}
+    with ExitStack() as held:  # of two workers that start at once, the second must find the first
+        with suppress(OSError):  # a service may have no home folder; its operator sets privacy_ledger
+            _notes_of(data).mkdir(parents=True, exist_ok=True)
+            fcntl.flock(held.enter_context((_notes_of(data) / "lock").open("ab")), fcntl.LOCK_EX)
+        if config.privacy_ledger is None and (other := worker_with_same_data(config)):
+            if entries_in(config.state_dir) and not is_same_ledger(config.state_dir, other.ledger.parent):
+                raise separate_budgets(other.ledger)
+            share_ledger(config.state_dir, other.ledger)
+        with suppress(OSError, RafloraError):
             write_durably(_notes_of(data) / _digest(state_dir), json.dumps(note).encode(), mode=0o600)
 
 
-def worker_with_same_data(config: WorkerConfig, federation: str) -> OtherWorker | None:
-    """Return a worker that has used this data in another federation, if there is one."""
-    if not (data := data_path(config)):
-        return None
-    own = _federation_key(config, federation)
-    for file in sorted(_notes_of(data).glob("?" * 32)):
-        with suppress(OSError, ValueError, KeyError, TypeError):
-            note = json.loads(file.read_bytes())
-            other = Path(note["state_dir"])
-            if note["federation"] != own and other != config.state_dir.resolve() and (other / FILE).exists():
-                return OtherWorker(ledger_file(other), note["opt_out"])
-    return None
+def worker_with_same_data(config: WorkerConfig) -> OtherWorker | None:
+    """Return another worker that has a budget on this data, unless it keeps that separate."""
+    return next(_others(config), None)
+
+
+def separate_budgets(ledger: Path, whose: str = "privacy_ledger") -> ConfigError:
+    """Return the error for a worker that has spent a budget beside the one in this ledger."""
+    return ConfigError(
+        f"{whose}: another worker spends a separate privacy budget on the same data, so their epsilons add up; "
+        f'set privacy_ledger = "{ledger}" to share one, or "own" to confirm this'
+    )
 
 
 def is_same_ledger(state_dir: Path, other: Path) -> bool:
@@ -69,10 +81,14 @@ def is_same_ledger(state_dir: Path, other: Path) -> bool:
         return False
 
 
-def _federation_key(config: WorkerConfig, federation: str) -> str:
-    """Return what tells federations apart, although many have the default name."""
-    identity = identity_in(config.state_dir)
-    return _digest(federation + ((identity.path / AUTHORITY_FILE).read_text() if identity.is_complete else ""))
+def _others(config: WorkerConfig) -> Iterator[OtherWorker]:
+    data = data_path(config)
+    for file in sorted(_notes_of(data).glob("?" * 32)) if data else ():
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            note = json.loads(file.read_bytes())
+            other = Path(note["state_dir"])
+            if other != config.state_dir.resolve() and other.is_dir() and not note.get("is_separate"):
+                yield OtherWorker(ledger_file(other), note["opt_out"])
 
 
 def _notes_of(data: str) -> Path:

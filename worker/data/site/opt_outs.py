@@ -30,14 +30,12 @@ class _File:
 
     spellings: Mapping[str, set[str]]  # as `spellings_of` returns them
     by_number: Mapping[str, set[str]]  # for paths, the canonical IDs that have this number after a word
-    tells_apart: bool  # whether 7 and 007 are two persons if the file has both
 
     def persons_named(self, listed: str) -> set[str]:
         """Return the padded IDs that an entry of the list stands for."""
         canonical = canonical_id(listed)
         names = {canonical} | self.by_number.get(canonical, set())
-        found = {padded for name in names for padded in self.spellings.get(name, ())}
-        return {padded_id(listed)} if self.tells_apart and padded_id(listed) in found else found
+        return {padded for name in names for padded in self.spellings.get(name, ())}
 
 
 def without_opt_outs(
@@ -45,12 +43,11 @@ def without_opt_outs(
     test: Sequence[Row],
     config: DataConfig,
     *,
-    has_budget: bool = False,
     state_dir: Path | None = None,
 ) -> tuple[list[Row], list[Row], str]:
     """Return both splits without these persons, and their count in words. Raises DataError.
 
-    With a budget, no record may decide how another's ID is read, so an entry stands for all spellings of its ID.
+    An entry stands for all spellings of its ID, as a group does.
     A `state_dir` remembers these persons, and none of them may return.
     """
     if config.opt_out is None:
@@ -61,7 +58,7 @@ def without_opt_outs(
     written = [written_groups_of(rows, config) for rows in (train, test)]
     _check_ids([*train, *test], [*written[0], *written[1]])
     sources = written if config.test is not None else [[*written[0], *written[1]]] * 2
-    files = [_file_of(ids, config, tells_apart=not has_budget) for ids in sources]
+    files = [_file_of(ids, config) for ids in sources]
     listed = _read_list(config, files)
     gone = [{person for entry in listed for person in file.persons_named(entry)} for file in files]
     kept, tested = (
@@ -74,9 +71,7 @@ def without_opt_outs(
     _check_matches(config, len(listed), list(unknown.values()))
     absent = unknown if len(unknown) <= _MAX_ABSENT else ()
     _check_nobody_returns(state_dir, [*kept, *tested], config, {*gone[0], *gone[1], *absent})
-    _warn_of_other_spellings(files, gone)
-    in_train = {canonical_id(person) for person in gone[0]}
-    num_persons = len(gone[0]) + sum(canonical_id(person) not in in_train for person in gone[1])
+    num_persons = len({canonical_id(person) for persons in gone for person in persons})
     num_records = len(train) + len(test) - len(kept) - len(tested)
     counted = _COUNTED.format(num_persons, num_records, len(unknown))
     if listed and (num_unnamed := sum(not name for ids in written for name in ids)):
@@ -86,7 +81,7 @@ def without_opt_outs(
 
 def listed_among(written: Sequence[str | None], config: DataConfig) -> set[str]:
     """Return those of these IDs that `config.opt_out` lists in any spelling. Raises DataError."""
-    file = _file_of(written, config, tells_apart=False)
+    file = _file_of(written, config)
     gone = {person for entry in _read_list(config, [file]) for person in file.persons_named(entry)}
     return {name for name in written if name and padded_id(name) in gone}
 
@@ -123,13 +118,13 @@ def _check_ids(rows: Sequence[Row], written: Sequence[str | None]) -> None:
             )
 
 
-def _file_of(written: Sequence[str | None], config: DataConfig, *, tells_apart: bool) -> _File:
+def _file_of(written: Sequence[str | None], config: DataConfig) -> _File:
     spellings = spellings_of(written)
     by_number: dict[str, set[str]] = {}
     for name in spellings if config.group_column is None and config.group_by == "path" else ():
         if number := re.fullmatch(r"\D+([0-9]+)", name):
             by_number.setdefault(canonical_id(number[1]), set()).add(name)
-    return _File(spellings, by_number, tells_apart)
+    return _File(spellings, by_number)
 
 
 def _read_list(config: DataConfig, files: Sequence[_File]) -> dict[str, str]:
@@ -176,15 +171,3 @@ def _check_matches(config: DataConfig, num_listed: int, unknown: Sequence[str]) 
         first = "; ".join(unknown[:_SHOWN])
         why = "check how the IDs are written"
         log.warning("opt-outs without a record", lines=len(unknown), of=num_listed, first=first, why=why)
-
-
-def _warn_of_other_spellings(files: Sequence[_File], gone: Sequence[set[str]]) -> None:
-    staying = {
-        other
-        for file, persons in zip(files, gone, strict=True)
-        for person in persons
-        for other in file.spellings[canonical_id(person)] - persons
-    }
-    if staying:
-        why = "the data has both, so they count as other persons; if they are not, list both spellings"
-        log.warning("IDs that differ from an opt-out only in leading zeros stay in", ids=len(staying), why=why)

@@ -30,13 +30,7 @@ def check_and_note(state_dir: Path, *, gone: Collection[str], staying: Collectio
     if staying is None:
         raise DataError(f"persons have opted out at this site; restore data.opt_out and data.group_column. {remedy}")
     noted = set(earlier)
-    # Beside a 007 that is left out now, the data may have a 7 as another person.
-    told_apart = set(map(canonical_id, gone))
-    back = [
-        each
-        for each in staying
-        if _digest(each, key) in noted or (canonical_id(each) not in told_apart and _any_spelling(each, key) in noted)
-    ]
+    back = [each for each in staying if noted & {_digest(each, key), _any_spelling(each, key)}]
     if back:
         raise DataError(
             f"data.opt_out no longer lists {len(back):,} of the persons who opted out; restore the list. {remedy}"
