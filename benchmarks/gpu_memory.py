@@ -31,12 +31,12 @@ from transformers import LlamaForCausalLM
 from benchmarks.common import models
 from benchmarks.common.report import print_table
 from raflora.cli.main import main as raflora
-from raflora.cli.planning.footprint import FRAMEWORK_BYTES
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.versions import WITH_ADAPTER_MUON
 from raflora.common.settings import disable_native_jit
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.device.footprint import FRAMEWORK_BYTES
 from raflora.worker.device.offloading import OFFLOADS, Offload
 from raflora.worker.trainer.dry_run import longest_conversations, longest_example, put_adapter
 from raflora.worker.trainer.model.adapter import load_model

@@ -11,7 +11,6 @@ from itertools import product
 
 from benchmarks.common.report import print_table
 from raflora.cli.planning.cost import plan_federation, site_traffic
-from raflora.cli.planning.footprint import BaseFacts, StepSetting
 from raflora.cli.planning.inputs import Links, PlanInputs, PlannedSite
 from raflora.cli.planning.round_time import Cores
 from raflora.cli.planning.rounds import with_planned_rounds
@@ -21,6 +20,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import row_settings
 from raflora.coordinator.federation.state import Profile
 from raflora.coordinator.manifest import num_rounds_of
+from raflora.worker.device.footprint import BaseFacts, StepSetting
 
 BLOCKS = 32
 HIDDEN_SIZE = 4096

@@ -8,12 +8,12 @@ import pytest
 from coordinators import BASE_MODEL, SPEC, settings_of, to_toml
 
 from raflora.cli.main import main
-from raflora.cli.planning.footprint import BaseFacts, StepSetting
 from raflora.cli.planning.inputs import PlannedSite
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.state import Profile
 from raflora.worker.agent.profiling.measurement import Measurement, MemoryFit, Probe, Proposal
+from raflora.worker.device.footprint import BaseFacts, StepSetting
 
 HIDDEN = 3072
 LAYERS = 28  # LLaMA-3.2-3B

@@ -370,7 +370,7 @@ def test_long_functions_are_caught() -> None:
 def test_the_optimizers_name_selects_no_other_rule() -> None:
     """Any other decision of a recipe has a field of its own in Recipe or Defaults."""
     optimizer = "worker/trainer/optim/", "worker/trainer/self_test/", "worker/agent/personalization/"
-    memory = "cli/planning/", "cli/joining/max_length.py", "worker/agent/profiling/", "worker/trainer/dry_run.py"
+    memory = "cli/planning/", "worker/device/footprint.py", "worker/agent/profiling/", "worker/trainer/dry_run.py"
     wire = (
         "common/lora/training_plan.py",
         "coordinator/manifest.py",

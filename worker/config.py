@@ -131,11 +131,11 @@ class DataConfig(Section):
     Unset: none."""
     group_column: str | None = None
     """Column with a group id (a patient, a speaker) for a grouped train/test split: all records of a group end up
-    in the same split, and a privacy budget protects the group as a whole. Joining sets it if a column has a usual
-    name. Like any column, it may be a nested key, such as `metadata.patient_id`. Unset: no grouping by column."""
+    in the same split, and a privacy budget protects the group as a whole. Like any column, it may be a nested
+    key, such as `metadata.patient_id`. Unset: a column with a usual name, chosen at the site's first start."""
     group_by: Literal["path", "dicom", "none"] | None = None
     """Groups of images, recordings or documents without a `group_column`. `path`: the patient that the path names.
-    `dicom`: the header's PatientID. `none`: joining looks for no groups, and no warning suggests any. Unset: none."""
+    `dicom`: the header's PatientID. `none`: no groups are looked for or suggested. Unset: chosen at the first start."""
     groups_are_persons: bool | None = None
     """Whether each group is one person, so that consent texts and reports may say "per person". Unset: true for DICOM
     headers and for a column whose name says so, such as `patient_id`, but not for a visit, a slide or a path."""
@@ -156,8 +156,8 @@ class DataConfig(Section):
     personal_values: Path | None = None
     """A text file or a table with identifiers to replace wherever they occur, such as your patients' names."""
     identifier_classifiers: tuple[str, ...] = (DEFAULT_CLASSIFIER,)
-    """Token classifiers, as folders or Hub IDs, that search each file in which the patterns find a person. Empty: only
-    the patterns and lists search, which miss rare names."""
+    """Token classifiers, as folders or Hub IDs, that search all records. If this is not set, the default one runs only
+    where the patterns find a person. Empty: only the patterns and lists search, which miss rare names."""
     identifier_locale: str = "en_US"
     """The language and country of the invented names, such as de_DE."""
     subset: str | None = None
@@ -273,8 +273,8 @@ class DataConfig(Section):
     """Column with the correct answer, for multiple-choice evaluation: its index, letter (A, B, ...) or text."""
     documents: bool | None = None
     """Read plain text as documents: a text longer than `max_length` becomes several examples, and a .txt or .md file
-    is one record. Otherwise a text is truncated, and each line of a file is a record. Joining sets it for plain text.
-    Unset: true only for folders of .txt and .md files, unless the site has already read them by line."""
+    is one record. Otherwise a text is truncated, and each line of a file is a record. Unset: a new site chooses
+    true for plain text. At any other, it is true only for folders of .txt and .md files that were not read by line."""
     packing: bool = False
     """Use sequence packing for language models: put several examples into one sequence of up to `max_length` tokens."""
     batch_by_length: bool = False
@@ -282,8 +282,8 @@ class DataConfig(Section):
     optimizer step keeps its examples, and thus its gradient. Joining sets it."""
     max_length: int = Field(default=256, ge=8, le=MAX_LENGTH)
     """Maximum sequence length in tokens. Longer texts are truncated, and an example that would lose its entire
-    response is dropped. Joining chooses it from the records, the model and the device's memory. For
-    image-text-to-text, it includes the image tokens, and joining sets it to 2048."""
+    response is dropped. Unless it is set, the site's first start chooses it from the records, the model and the
+    device's memory. For image-text-to-text, it includes the image tokens, and that choice is 2048."""
     max_examples: int | None = Field(default=None, ge=1)
     """Maximum number of records to use from each of `train` and `test`; larger data is subsampled. Unset: all."""
 
@@ -394,8 +394,8 @@ class WorkerConfig(Section):
     policy: SitePolicy = SitePolicy()
     privacy_ledger: Literal["own"] | Path | None = None
     """The `privacy.json` of another worker with the same data, with which this worker shares one privacy budget for
-    good. `own`: keep a separate ledger in `state_dir`. Unset: that of any worker which this user has started on the same
-    file with a budget."""
+    good. `own`: keep a separate ledger in `state_dir`. Unset: that of any worker which this user has started on the
+    same file with a budget."""
     policy_file: Path | None = None
     """Separate site policy file with the same keys as `[policy]`, for the person responsible for the data. If both
     set a key, the stricter value applies. Unset: only `[policy]` applies."""

@@ -21,7 +21,6 @@ from raflora.cli.joining.data_findings import (
     temporary_copy,
 )
 from raflora.cli.joining.lines import Line, for_output
-from raflora.cli.joining.max_length import record_choice, was_chosen
 from raflora.cli.joining.preview import consent_settings, review_lines
 from raflora.cli.joining.shared_noise import check_pinned_keys, is_new_consent
 from raflora.cli.joining.worker_settings import Settings, parse_overrides, worker_config, write_settings
@@ -48,6 +47,7 @@ from raflora.worker.agent.guard.agreed_protection import check_agreed_protection
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.agent.privacy.shared_ledger import worker_with_same_data
+from raflora.worker.agent.profiling.max_length import record_choice, was_chosen
 from raflora.worker.agent.supervision.custom_script import check_script
 from raflora.worker.config import WorkerConfig
 from raflora.worker.device.hardware import has_gpu_device

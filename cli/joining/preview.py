@@ -9,7 +9,6 @@ from pathlib import Path
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_model
 from raflora.cli.joining.lines import Line, printable
-from raflora.cli.joining.max_length import choose_max_length, truncates_texts
 from raflora.cli.joining.shared_noise import shared_noise_lines
 from raflora.cli.planning.moments_and_sketches import sketch_refusal
 from raflora.cli.reports.data_text import count_and_share, length_names
@@ -57,6 +56,7 @@ from raflora.worker.agent.privacy.counts import has_noised_counts
 from raflora.worker.agent.privacy.ledger import entries_in, unit_of_ledger
 from raflora.worker.agent.privacy.report import report_on
 from raflora.worker.agent.privacy.units import too_few_to_audit, unit_in
+from raflora.worker.agent.profiling.max_length import measure_max_length, truncates_texts
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import WorkerConfig
@@ -103,15 +103,15 @@ _NAMES = {
 async def length_and_data_lines(config: WorkerConfig, handshake: HandshakeResult) -> tuple[int, list[str]]:
     """Choose `data.max_length`, and return it with the `data_lines` under it. It is 0 if none is chosen."""
     trainer = TrainerProcess(config.policy.max_task_seconds)
-    survey = None
+    found = None
     try:
         if truncates_texts(handshake.model.task) and check_model(config.model).verdict is not Verdict.FAILED:
             step = "Loading the libraries and the tokenizer, and measuring the records' lengths"
-            with _announced(step), suppress(TaskFailed):  # `data_lines` or the worker reports it
-                survey = (await trainer.preview(replace(_request(config, handshake), is_survey=True))).survey
-        if survey is None or not (survey.lengths or config.policy.privacy):
+            with _announced(step):
+                found = await measure_max_length(config, handshake, trainer)
+        if found is None:
             return 0, await data_lines(config, handshake, trainer)
-        length, why = choose_max_length(survey, config, handshake)
+        length, why = found
         config = config.model_copy(update={"data": config.data.model_copy(update={"max_length": length})})
         chosen = Line(f"data.max_length = {length}: {why} (for another: --set data.max_length=N)")
         return length, [*await data_lines(config, handshake, trainer), chosen]

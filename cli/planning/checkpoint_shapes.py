@@ -10,7 +10,6 @@ from fnmatch import fnmatchcase
 from math import prod
 from typing import Any
 
-from raflora.cli.planning.footprint import BaseFacts
 from raflora.cli.setup.model_files import (
     BLOCKS,
     DECODER_BLOCKS,
@@ -38,6 +37,7 @@ from raflora.worker.adapter_files.layer_names import (
     outside_towers,
 )
 from raflora.worker.config import ModelConfig
+from raflora.worker.device.footprint import BaseFacts
 
 # config.json determines the matrices of these families, which helps with a gated or quantized checkpoint.
 _LIKE_LLAMA = families_in("gemma gemma2 gemma3_text llama mistral qwen2 qwen3 smollm3")

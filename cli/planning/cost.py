@@ -7,13 +7,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from math import ceil, inf, prod
 
-from raflora.cli.planning.footprint import (
-    Footprint,
-    StepSetting,
-    count_trained_parameters,
-    footprint_of,
-    trained_spec,
-)
 from raflora.cli.planning.inputs import PlanInputs, PlannedSite
 from raflora.cli.planning.moments_and_sketches import FurtherSize, sketch_sizes, update_bytes_with_moments
 from raflora.cli.planning.round_time import coding_seconds, merge_seconds
@@ -40,6 +33,13 @@ from raflora.coordinator.config import CoordinatorConfig, TrainingConfig
 from raflora.coordinator.manifest import epoch_parts_of, num_rounds_of, remainder_bytes, transfers_changes
 from raflora.coordinator.secure_aggregation.relay import too_few_organizations_warning
 from raflora.coordinator.settings_rules import rules_of
+from raflora.worker.device.footprint import (
+    Footprint,
+    StepSetting,
+    count_trained_parameters,
+    footprint_of,
+    trained_spec,
+)
 from raflora.worker.policy_config import SitePolicy
 
 # Per CPU core, in float64 with one BLAS thread. Measured: 9 to 44 GFLOPS on 2 cores with AVX2, lowest for small stacks.

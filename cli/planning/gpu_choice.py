@@ -4,11 +4,11 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from raflora.cli.planning.cost import footprint_at
-from raflora.cli.planning.footprint import FRAMEWORK_BYTES, Footprint
 from raflora.cli.planning.inputs import PlanInputs
 from raflora.common.text.formatting import human_bytes
 from raflora.worker.agent.profiling.choice import MemorySetting, Trial, best_setting, next_setting
 from raflora.worker.agent.profiling.proposal import default_levels
+from raflora.worker.device.footprint import FRAMEWORK_BYTES, Footprint
 from raflora.worker.device.offloading import cost_of
 
 # The time of a step at each level of offloading, as far as the order of the choices needs it. The probe measures it.

@@ -2,13 +2,13 @@
 
 from dataclasses import dataclass, field
 
-from raflora.cli.planning.footprint import BaseFacts, StepSetting
 from raflora.cli.planning.round_time import Cores
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.core_matrix import slice_spec
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.rules import part_of
 from raflora.coordinator.federation.state import Profile
+from raflora.worker.device.footprint import BaseFacts, StepSetting
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,6 @@ from raflora.cli.planning.census import Census, ResolvedSites, sites_of
 from raflora.cli.planning.checkpoint_shapes import estimate_shapes, exact_shapes, image_tokens_note
 from raflora.cli.planning.cost import plan_federation
 from raflora.cli.planning.dp_forecast import forecast_private, private_json, private_screen, private_sentence
-from raflora.cli.planning.footprint import DTYPE_BYTES, BaseFacts, StepSetting
 from raflora.cli.planning.gpu_choice import Gpu, choose_for_gpu
 from raflora.cli.planning.inputs import Links, PlanInputs
 from raflora.cli.planning.round_time import Cores
@@ -47,6 +46,7 @@ from raflora.coordinator.manifest import trained_parts_of, uses_adapter_muon
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.profiling.choice import quantizations_for, settings_by_cost
 from raflora.worker.config import ModelConfig, WorkerConfig
+from raflora.worker.device.footprint import DTYPE_BYTES, BaseFacts, StepSetting
 from raflora.worker.device.offloading import offloads_for
 from raflora.worker.policy_config import PrivacyPolicy
 from raflora.worker.trainer_protocol import ModelOrder

@@ -22,6 +22,7 @@ from raflora.worker.agent.guard import policy, validation
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.agent.profiling.choice import quantizations_for
+from raflora.worker.agent.profiling.data_defaults import has_choices_to_make, with_data_defaults
 from raflora.worker.agent.profiling.measurement import FILE_NAME, Attempt, Probe, write_probe
 from raflora.worker.agent.profiling.proposal import (
     MAX_LEVELS,
@@ -96,6 +97,8 @@ async def probe(
         )
         validation.check_handshake(handshake)
         policy.check_handshake(settings.policy, handshake)
+        if has_choices_to_make(settings):  # the steps must have the length that the worker will train
+            settings = await with_data_defaults(settings, handshake)
         found = await measure_machine(settings, asked, handshake, measuring)
     if format == "json":
         print(json.dumps(as_json(found), indent=2))

@@ -14,7 +14,6 @@ from rich.text import Text
 
 from raflora.cli.planning.cost import FederationPlan, LevelPlan, PlannedPartition
 from raflora.cli.planning.dp_forecast import FEWEST_RECORDS, small_sites
-from raflora.cli.planning.footprint import FLOAT32_BYTES, FRAMEWORK_BYTES
 from raflora.cli.planning.gpu_choice import GpuChoice
 from raflora.cli.planning.inputs import PlanInputs, PlannedSite
 from raflora.cli.planning.whole_time import WholeTime
@@ -24,6 +23,7 @@ from raflora.common.modes import Protection
 from raflora.common.recipe.rules import personalizes_with_muon
 from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.manifest import num_rounds_of
+from raflora.worker.device.footprint import FLOAT32_BYTES, FRAMEWORK_BYTES
 
 EXACT = "exact"
 ESTIMATED = "estimated"

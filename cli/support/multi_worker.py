@@ -127,7 +127,7 @@ async def _run_with_restarts(file: Path, config: WorkerConfig) -> ExitCode:
     while True:
         try:
             with lock_state_dir(config.state_dir):
-                await work(config)
+                await work(config, is_from_file=True)
             return ExitCode.OK
         except RafloraError as error:
             if exit_code_of(error) in _FINAL:

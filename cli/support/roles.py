@@ -8,6 +8,7 @@ from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings, read_toml
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.config import WorkerConfig
+from raflora.worker.site_state.chosen_settings import with_choices
 
 Role = Literal["worker", "coordinator"]
 _OF_A_COORDINATOR = frozenset({"rounds", "training", "adapter", "server"})
@@ -24,7 +25,7 @@ def settings_of[Settings: (WorkerConfig, CoordinatorConfig)](
 ) -> Settings:
     """Load one role's settings. Raises ConfigError; for the other role's file, a single sentence says so."""
     try:
-        return load_settings(model, path, overrides=overrides, environ=environ)
+        settings = load_settings(model, path, overrides=overrides, environ=environ)
     except ConfigError as error:
         wanted: Role = "worker" if model is WorkerConfig else "coordinator"
         found = _clear_role_of(path)
@@ -33,6 +34,7 @@ def settings_of[Settings: (WorkerConfig, CoordinatorConfig)](
         raise ConfigError(
             f"{path}: contains {found} settings (for `raflora {found} --config`); expected {wanted} settings"
         ) from error
+    return with_choices(settings) if isinstance(settings, WorkerConfig) else settings
 
 
 def site_settings_of(path: Path | None, overrides: Iterable[str] = ()) -> WorkerConfig:

@@ -22,6 +22,7 @@ from raflora.common.system.durable import write_durably
 from raflora.worker.agent.auth.identity import lock_state_dir
 from raflora.worker.agent.personalization.history import with_absolute_paths
 from raflora.worker.config import WorkerConfig
+from raflora.worker.site_state.chosen_settings import with_choices
 
 RECORD_FILE = "settings-source.json"  # in a state folder
 _SECTIONS = {"state_dir", "model", "data", "trainer", "max_personalization_seconds"}
@@ -79,7 +80,7 @@ def settings_for(state_dir: Path, overrides: Sequence[str] = ()) -> SiteSettings
     if file is None or not _is_still_its_file(file, record, state_dir):
         file = _file_beside(state_dir) if record.file else None  # it may have been renamed
         if file is None or file.name in record.unused:
-            return SiteSettings(load_settings(WorkerConfig, None, overrides=overrides, given=used), None)
+            return SiteSettings(with_choices(load_settings(WorkerConfig, None, overrides=overrides, given=used)), None)
     content = read_toml(file)
     unchanged = {key for key in record.overridden if _recorded(content).get(key) == record.in_file.get(key)}
     kept = {key: value for key, value in _recorded(used).items() if key in unchanged and value is not None}

@@ -338,8 +338,8 @@ def test_the_shapes_of_a_configuration_are_those_of_the_loaded_model(folders: Ma
 def test_the_predicted_factor_gradient_and_adam_sizes_match_torch(folders: Mapping[str, Path]) -> None:
     import torch  # noqa: PLC0415
 
-    from raflora.cli.planning.footprint import BaseFacts, StepSetting, footprint_of  # noqa: PLC0415
     from raflora.worker.config import ModelConfig  # noqa: PLC0415
+    from raflora.worker.device.footprint import BaseFacts, StepSetting, footprint_of  # noqa: PLC0415
     from raflora.worker.trainer.model.adapter import load_model  # noqa: PLC0415
 
     config = ModelConfig(path=str(folders["bert"]), device="cpu", offline=True)

@@ -11,7 +11,6 @@ import transformers
 
 from raflora.cli.main import main
 from raflora.cli.planning.checkpoint_shapes import estimate_shapes, exact_shapes
-from raflora.cli.planning.footprint import BaseFacts
 from raflora.cli.setup.init import proposed_settings
 from raflora.cli.setup.init_options import ModelOptions, UpdateOptions
 from raflora.cli.setup.model_files import MetadataUnavailable
@@ -19,6 +18,7 @@ from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import count_parameters
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.config import ModelConfig
+from raflora.worker.device.footprint import BaseFacts
 from raflora.worker.trainer.model.shapes import shapes_of
 from raflora.worker.trainer_protocol import ModelOrder
 

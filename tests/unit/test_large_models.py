@@ -12,7 +12,6 @@ from plans import LLAMA, SMALL, STEP, config_of, site
 
 from raflora.cli.main import main
 from raflora.cli.planning.cost import plan_federation
-from raflora.cli.planning.footprint import footprint_of
 from raflora.cli.planning.inputs import PlanInputs
 from raflora.cli.setup.model_files import read_metadata
 from raflora.cli.support.roles import settings_of
@@ -24,6 +23,7 @@ from raflora.coordinator.defaults import LARGE_MODEL, default_settings
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.settings_rules import rules_of
 from raflora.worker.config import ModelConfig
+from raflora.worker.device.footprint import footprint_of
 from raflora.worker.trainer_protocol import ModelOrder
 
 _KEYS = "hidden_size", "num_hidden_layers", "num_attention_heads", "num_key_value_heads", "intermediate_size"

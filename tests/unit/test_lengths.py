@@ -11,10 +11,10 @@ from recipe_pins import _COLUMNS
 from task_cases import CASES
 from tiny_models import LLAMA_ORDER, random_adapter, tiny_llama
 
-from raflora.cli.joining.max_length import choose_max_length, truncates_texts
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.reports.preprocessing import CHAT, Preprocessing, settings_by_site
 from raflora.worker.agent.messages import HandshakeResult, ModelRequest
+from raflora.worker.agent.profiling.max_length import choose_max_length, truncates_texts
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.measuring.data_preview import survey_lengths

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from raflora.cli.main import main
-from raflora.cli.planning.footprint import BaseFacts, StepSetting, footprint_of
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
+from raflora.worker.device.footprint import BaseFacts, StepSetting, footprint_of
 
 RECORDED = list(csv.DictReader((Path(__file__).parents[2] / "docs/results/gpu-memory.csv").read_text().splitlines()))
 SIZES = {"llama-3.1-8b": (4096, 14336, 2), "llama-3.2-3b": (3072, 8192, 1)}  # widths, and tables of the vocabulary

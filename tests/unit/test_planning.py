@@ -12,7 +12,15 @@ from hypothesis import strategies as st
 from plans import HIDDEN, LAYERS, LLAMA, SMALL, STEP, config_of, site
 
 from raflora.cli.planning.cost import AGGREGATION_FLOPS, FederationPlan, plan_federation, training_seconds
-from raflora.cli.planning.footprint import (
+from raflora.cli.planning.inputs import Links, PlanInputs, PlannedSite
+from raflora.cli.planning.round_time import coding_seconds
+from raflora.common.errors import ConfigError
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape
+from raflora.common.lora.codec import Layout, WireDtype
+from raflora.common.lora.core_matrix import slice_and_core_spec
+from raflora.coordinator.aggregation.forecast import energy_factor, forecast_collapse, half_life_of
+from raflora.coordinator.federation.state import MeasuredMemory
+from raflora.worker.device.footprint import (
     CPU_TILE_TOKENS,
     FRAMEWORK_BYTES,
     GPU_TILE_BYTES,
@@ -23,14 +31,6 @@ from raflora.cli.planning.footprint import (
     count_trained_parameters,
     footprint_of,
 )
-from raflora.cli.planning.inputs import Links, PlanInputs, PlannedSite
-from raflora.cli.planning.round_time import coding_seconds
-from raflora.common.errors import ConfigError
-from raflora.common.lora.adapter import AdapterSpec, ModuleShape
-from raflora.common.lora.codec import Layout, WireDtype
-from raflora.common.lora.core_matrix import slice_and_core_spec
-from raflora.coordinator.aggregation.forecast import energy_factor, forecast_collapse, half_life_of
-from raflora.coordinator.federation.state import MeasuredMemory
 
 GIB = 1 << 30
 KEY_VALUE = 1024

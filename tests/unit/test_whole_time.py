@@ -7,7 +7,6 @@ import pytest
 
 from raflora.cli.main import app, main
 from raflora.cli.planning.cost import plan_federation
-from raflora.cli.planning.footprint import BaseFacts, StepSetting
 from raflora.cli.planning.inputs import PlanInputs, PlannedSite
 from raflora.cli.planning.whole_time import Timings, whole_time
 from raflora.cli.setup.init import proposed_settings
@@ -15,6 +14,7 @@ from raflora.cli.setup.init_options import ModelOptions, UpdateOptions
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.state import Profile
+from raflora.worker.device.footprint import BaseFacts, StepSetting
 
 LLAMA = {"model_type": "llama", "hidden_size": 64, "intermediate_size": 96, "num_hidden_layers": 2}
 

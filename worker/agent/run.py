@@ -8,7 +8,7 @@ from typing import Any
 
 import structlog
 
-from raflora.common.errors import Revoked
+from raflora.common.errors import RafloraError, Revoked
 from raflora.common.system.background import first_to_end
 from raflora.common.system.processes import on_sigterm
 from raflora.common.telemetry.logs import set_up_logs
@@ -19,8 +19,10 @@ from raflora.worker.agent.auth.identity import enrol_key_of, lock_state_dir
 from raflora.worker.agent.context import WorkerContext
 from raflora.worker.agent.enrollment import Admission, Maintainer, admit, maintainer_of
 from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
+from raflora.worker.agent.guard import policy, validation
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.loop import Agent
+from raflora.worker.agent.profiling.data_defaults import has_choices_to_make, with_data_defaults
 from raflora.worker.agent.profiling.measurement import check_fit
 from raflora.worker.agent.stored_texts import delete_texts_before_opt_outs
 from raflora.worker.agent.supervision.process import DEFAULT_COMMAND
@@ -44,7 +46,7 @@ async def run_worker(config: WorkerConfig, output: AbstractContextManager[None] 
     """
     set_up_logs_of(config)
     with lock_state_dir(config.state_dir), output:
-        await work(config)
+        await work(config, is_from_file=True)
 
 
 def set_up_logs_of(config: WorkerConfig) -> None:
@@ -60,24 +62,35 @@ async def work(
     clock: Clock = Clock(),
     *,
     trainer_of: TrainerOf | None = None,
+    is_from_file: bool = False,
 ) -> None:
-    """Run a worker in a state folder that is already locked, optionally with another trainer or clock."""
+    """Run a worker in a state folder that is already locked, optionally with another trainer or clock.
+
+    With `is_from_file`, it first chooses the data settings that joining would have written.
+    """
     config, _ = apply_launch_options(with_policy_file(config))
     check_fit(config)
     await asyncio.to_thread(delete_texts_before_opt_outs, config.state_dir, config.data)  # needs no coordinator
     retrier = Retrier(config.state_dir, clock)
     where = config.coordinator
     make = trainer_of or partial(_trainer_of, trainer_command)
+
+    async def work_as(admission: Admission) -> None:
+        settled = config
+        if is_from_file and has_choices_to_make(config):
+            settled = await _unless_terminated(_with_defaults(admission, config, retrier))
+        await _work_as(admission, settled, make(settled), clock)
+
     try:
         admission = await _unless_terminated(admit(config, retrier, clock))
         try:
-            await _work_as(admission, config, make(config), clock)
+            await work_as(admission)
         except Revoked as error:
             if admission.identity is None or not (where.join_token or where.join_token_file):
                 raise
             log.warning(f"{error}; coming in again with the join token")
             admission = await _unless_terminated(admit(config, retrier, clock, anew=True))
-            await _work_as(admission, config, make(config), clock)
+            await work_as(admission)
     except _Terminated:
         log.info("terminated")
 
@@ -88,12 +101,12 @@ def _uses_enrollment(config: WorkerConfig) -> bool:
 
 
 class _Terminated(Exception):
-    """SIGTERM arrived during enrollment, when there is no federation to leave yet."""
+    """SIGTERM arrived before joining, when there is no federation to leave yet."""
 
 
-async def _unless_terminated(enrolling: Coroutine[Any, Any, Admission]) -> Admission:
-    """Await the enrollment. Raises _Terminated on SIGTERM."""
-    task = asyncio.create_task(enrolling)
+async def _unless_terminated[Result](step: Coroutine[Any, Any, Result]) -> Result:
+    """Await a step before joining. Raises _Terminated on SIGTERM."""
+    task = asyncio.create_task(step)
     try:
         with on_sigterm(task.cancel):
             await asyncio.wait({task})
@@ -102,6 +115,21 @@ async def _unless_terminated(enrolling: Coroutine[Any, Any, Admission]) -> Admis
         return task.result()
     finally:
         task.cancel()
+
+
+async def _with_defaults(admission: Admission, config: WorkerConfig, retrier: Retrier) -> WorkerConfig:
+    credentials = Credentials(admission.client_id, enrol_key_of(config.state_dir), software_version())
+    client = CoordinatorClient(admission.where, credentials)
+    try:
+        handshake = await retrier.run(client.handshake)
+    finally:
+        await client.close()
+    try:
+        validation.check_handshake(handshake)
+        policy.check_handshake(config.policy, handshake)
+    except RafloraError:  # the agent records and reports the refusal
+        return config
+    return await with_data_defaults(config, handshake)
 
 
 def _trainer_of(command: Sequence[str], config: WorkerConfig) -> TrainerProcess:

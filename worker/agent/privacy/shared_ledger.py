@@ -12,12 +12,16 @@ from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 
+import structlog
+
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.system.durable import write_durably
 from raflora.worker.agent.gpu_sharing.devices import cache_folder
 from raflora.worker.agent.privacy.ledger import LedgerDamaged, entries_in, ledger_file, share_ledger
 from raflora.worker.config import WorkerConfig
 from raflora.worker.readers.folders import root_of
+
+log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
@@ -56,6 +60,7 @@ def set_up_ledger(config: WorkerConfig) -> None:
             if entries_in(config.state_dir) and not is_same_ledger(config.state_dir, other.ledger.parent):
                 raise separate_budgets(other.ledger)
             share_ledger(config.state_dir, other.ledger)
+            log.info("one privacy budget spans the workers with this data", ledger=str(other.ledger))
         with suppress(OSError, RafloraError):
             write_durably(_notes_of(data) / _digest(state_dir), json.dumps(note).encode(), mode=0o600)
 

@@ -1,14 +1,17 @@
-"""The choice of `data.max_length` at joining, from the site's records, the model's limit and the device's memory."""
+"""The choice of `data.max_length`, from the site's records, the model's limit and the device's memory."""
 
+from contextlib import suppress
 from math import ceil
 
-from raflora.cli.planning.footprint import BaseFacts, StepSetting, footprint_of
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.system.durable import write_durably
 from raflora.common.tasks import Input, Target, task_spec
 from raflora.worker.agent.messages import HandshakeResult
+from raflora.worker.agent.supervision.process import TaskFailed
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig, WorkerConfig
-from raflora.worker.trainer_protocol import LengthSurvey
+from raflora.worker.device.footprint import BaseFacts, StepSetting, footprint_of
+from raflora.worker.trainer_protocol import LengthSurvey, Preview
 
 _SHORTEST = DataConfig().max_length
 _CHOICE_FILE = "chosen-max-length"  # in the state folder
@@ -24,6 +27,22 @@ def truncates_texts(task: str) -> bool:
     spec = task_spec(task)
     is_text = spec.input in (Input.TEXT, Input.PROMPT) and bool(spec.auto_class)
     return is_text and not spec.reads_files and spec.target is not Target.TAGS
+
+
+async def measure_max_length(
+    config: WorkerConfig, handshake: HandshakeResult, trainer: TrainerProcess
+) -> tuple[int, str] | None:
+    """Survey the records in this trainer, and choose. Return None if the task has no choice or nothing is readable."""
+    if not truncates_texts(handshake.model.task):
+        return None
+    quiet = config.model_copy(update={"log_level": "error"})  # loading logs the same warnings
+    with suppress(TaskFailed):  # and reports this error
+        survey = (
+            await trainer.preview(Preview(quiet.model_dump_json(), handshake.order_for(1), is_survey=True))
+        ).survey
+        if survey and (survey.lengths or config.policy.privacy):
+            return choose_max_length(survey, config, handshake)
+    return None
 
 
 def choose_max_length(survey: LengthSurvey, config: WorkerConfig, handshake: HandshakeResult) -> tuple[int, str]:
