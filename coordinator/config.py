@@ -135,6 +135,9 @@ class AdapterConfig(Section):
     initial_digest: str = Field(default="", pattern="^([0-9a-f]{64})?$")
     """SHA-256 that `adapter_model.safetensors` in `adapter.initial` must have. `raflora init` writes it.
     Empty: any."""
+    initial_findings: tuple[Literal["leakage", "withdrawn", "no-budget"], ...] = ()
+    """The findings despite which `raflora init` took `adapter.initial`. Every adapter of this federation inherits
+    them."""
 
     @property
     def gives_whole_adapter(self) -> bool:
@@ -524,8 +527,8 @@ class CoordinatorConfig(Section):
     """Folder for the coordinator's state: the journal and the blobs (adapters and updates). A restarted coordinator
     resumes from it."""
     export_dir: Path | None = None
-    """Folder to which the latest adapter is exported in PEFT format after every round. The best adapter goes to its
-    subfolder `best`. Unset: no automatic export."""
+    """Folder to which the adapter is exported in PEFT format after every round: the best one, or else the latest. The
+    subfolder `best` has the best one too, and `latest` any later one. Unset: no automatic export."""
     log_format: LogFormat = "text"
     """Log format: human-readable `text`, or `json` for programs."""
     log_level: Literal["debug", "info", "warning", "error"] = "info"

@@ -55,7 +55,7 @@ FROZEN_SECTIONS = ("model", "adapter", "rounds", "ranks", "aggregation", "traini
 _LAYOUTS_KEPT = 8  # cached layouts; with many layers, one header takes megabytes
 _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
     "aggregation": {"processes"},
-    "adapter": {"spec", "initial", "initial_digest"},  # the manifest records what they lead to
+    "adapter": {"spec", "initial", "initial_digest", "initial_findings"},  # the manifest records their outcome
     "model": {"base_model_digest"},  # the manifest records the actual digest
     # Round scheduling may change with a restart, but the training setup may not.
     "rounds": {

@@ -42,6 +42,7 @@ from raflora.coordinator.federation.requests import (
     Leave,
     NoteSilence,
     Outcome,
+    ReportClearance,
     ReportGain,
     ReportRetention,
     check_join,
@@ -261,7 +262,7 @@ class CoordinatorService:
         await self.known_member(client_id, enrol_key)
         await self.change(Leave(client_id, plain(reason, MAX_FAILURE_CHARS)))
 
-    async def change(self, request: Join | Leave | Fail | ReportGain | ReportRetention) -> Transition:
+    async def change(self, request: Join | Leave | Fail | ReportGain | ReportRetention | ReportClearance) -> Transition:
         """Submit a known member's request, subject to its rate limit."""
         self._check_rate_limit(request.client_id)
         transition = await self.engine.submit(request)

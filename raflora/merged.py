@@ -7,10 +7,17 @@ from typing import Any, Literal
 
 from safetensors.numpy import save
 
-from raflora.common.errors import InvalidRequest
+from raflora.common.errors import ConfigError, InvalidRequest
 from raflora.common.lora.adapter import Adapter, MixedRankAdapter, slice_adapter
+from raflora.worker.adapter_files.model_record import RECORD_FILE, ModelRecord, write_origin
 from raflora.worker.adapter_files.peft_adapters import PeftAdapter, config_of_result, scaling_of
-from raflora.worker.adapter_files.peft_format import to_state, write_files
+from raflora.worker.adapter_files.peft_format import (
+    CHAT_TEMPLATE_FILE,
+    CONFIG_FILE,
+    WEIGHTS_FILE,
+    to_state,
+    write_files,
+)
 
 
 @dataclass(frozen=True)
@@ -81,7 +88,7 @@ class MergedAdapter:
         >>> merged = raflora.merge({"clinic-a/adapter": 1200, "clinic-b/adapter": 300})
         >>> merged.rank
         8
-        >>> merged.save("adapter")
+        >>> merged.save("merged-adapter")
     """
 
     report: MergeReport
@@ -90,6 +97,7 @@ class MergedAdapter:
     _origin: PeftAdapter = field(kw_only=True)  # one of the inputs; supplies the base model, task and modules_to_save
     _lora_alpha: float = field(kw_only=True)
     _use_rslora: bool = field(kw_only=True, default=False)
+    _record: ModelRecord | None = field(kw_only=True, default=None)  # if an input is a federation's
 
     @property
     def rank(self) -> int:
@@ -163,14 +171,16 @@ class MergedAdapter:
 
         return dict(load(save(to_state(self._scaled()))))
 
-    def save(self, folder: str | PathLike[str]) -> None:
+    def save(self, folder: str | PathLike[str], *, overwrite: bool = False) -> None:
         """Save the adapter as a standard PEFT folder.
 
         Args:
             folder: Where to write `adapter_model.safetensors` and `adapter_config.json`. The folder is created if
-                necessary, and existing files with these names are replaced.
+                necessary. If an input was exported from a federation, `raflora.json` records its accepted findings.
+            overwrite: Whether to replace an adapter that the folder already holds.
 
         Raises:
+            ConfigError: If the folder holds an adapter and `overwrite` is false.
             TooBusy: If the disk is full or too many files are open.
             StorageFailed: If the disk fails to store a file.
             OSError: If the folder cannot be created or is not writable.
@@ -180,10 +190,20 @@ class MergedAdapter:
 
             >>> from peft import PeftModel
             >>> merged = raflora.merge({"clinic-a/adapter": 1200, "clinic-b/adapter": 300})
-            >>> merged.save("adapter")
+            >>> merged.save("adapter", overwrite=True)
             >>> model = PeftModel.from_pretrained(base_model, "adapter")
         """
-        write_files(Path(folder), self._scaled(), self.config)
+        path = Path(folder)
+        if not overwrite and any((path / name).exists() for name in (WEIGHTS_FILE, CONFIG_FILE, RECORD_FILE)):
+            raise ConfigError(f"{path}: already holds an adapter; choose another folder, or pass overwrite=True")
+        is_export = (path / RECORD_FILE).exists()
+        if self._record:  # before the weights, which must never lie there without their findings
+            write_origin(path, replace(self._record, rank=self.rank, global_rank=self.rank))
+        write_files(path, self._scaled(), self.config)
+        if is_export and not (self._record and self._record.chat_template):
+            (path / CHAT_TEMPLATE_FILE).unlink(missing_ok=True)
+        if is_export and not self._record:
+            (path / RECORD_FILE).unlink()
 
     def as_input(self, name: str) -> PeftAdapter:
         """Convert the adapter to the input format that `raflora.merge` uses internally.

@@ -27,6 +27,7 @@ from raflora.coordinator.aggregation.report import Participation, RoundReport, r
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.aggregation.stacking import canonical
 from raflora.merged import MergedAdapter, MergeReport, Partition
+from raflora.worker.adapter_files.model_record import RECORD_FILE, ModelRecord
 from raflora.worker.adapter_files.peft_adapters import PeftAdapter, adapter_from_state, read_adapter_folder
 
 Method = Literal[
@@ -86,6 +87,7 @@ def merge(
     weight_floor: float = 0.0,
     kappa: float = 1.0,
     energy_threshold: float = 0.99,
+    accept: Sequence[Literal["leakage", "withdrawn", "no-budget", "untested"]] = (),
 ) -> MergedAdapter:
     """Merge LoRA adapters of different ranks, weighting each by the number of examples it was trained on.
 
@@ -108,6 +110,7 @@ def merge(
         kappa: For `shrinkage="effective-owners"`, the constant in the factor `n_eff / (n_eff + kappa)`, where `n_eff`
             is the effective number of adapters that cover the rank index.
         energy_threshold: For `method="florist"`, the fraction of the energy to keep, above 0 and at most 1.
+        accept: The findings despite which a federation's adapters are merged, as for `raflora export --accept`.
 
     Returns:
         The merged adapter, with a report on its ranks.
@@ -121,12 +124,13 @@ def merge(
         InvalidRequest: If `adapters` is empty or contains something other than an adapter, if two adapters have the
             same name, or if `rank` or a number of examples is not a positive integer.
         ConfigError: If `method` is unknown, or an option is out of range or does not apply to the method.
+        RafloraError: With the reason "failed", if an adapter is kept back for a finding that is not in `accept`.
 
     Examples:
         Clinic A trained a rank-8 adapter on 1,200 examples, and clinic B a rank-4 adapter on 300:
 
         >>> merged = raflora.merge({"clinic-a/adapter": 1200, "clinic-b/adapter": 300}, rank=8)
-        >>> merged.save("adapter")
+        >>> merged.save("adapter", overwrite=True)
         >>> merged.at_rank(2).save("adapter-2")
         >>> [partition.owners for partition in merged.report.partitions]
         [('clinic-a/adapter', 'clinic-b/adapter'), ('clinic-a/adapter',)]
@@ -137,6 +141,7 @@ def merge(
     freezes_lora_A = make_method(options).freezes_lora_A  # rejects an unknown method before any file is read
     given = _read_all(adapters)
     before = None if previous is None else _read(previous, "previous")
+    record = _record_of([*adapters, previous], accept)
     inputs = [adapter for adapter, _ in given] + ([before] if before else [])
     _check_same(inputs, base_model)
     largest = max(adapter.factors.rank for adapter in inputs)
@@ -146,8 +151,8 @@ def merge(
     updates = [EffectiveUpdate(adapter.name, adapter.factors, num_examples) for adapter, num_examples in given]
     done = aggregate_adapters(started, updates, options)
     origin = inputs[0] if base_model is None else _named(inputs[0], base_model)
-    change = _base_change(done.base_changes, given, origin) if done.base_changes else None
-    full = _merged(done.adapter, _report_of(done.report, given), origin, change)
+    change = replace(_base_change(done.base_changes, given, origin), _record=record) if done.base_changes else None
+    full = replace(_merged(done.adapter, _report_of(done.report, given), origin, change), _record=record)
     return full if wanted == full.rank else full.at_rank(wanted)
 
 
@@ -164,6 +169,18 @@ def _read_all(adapters: Mapping[Any, int]) -> list[tuple[PeftAdapter, int]]:
         if one.name == next_one.name:
             raise InvalidRequest(f"merge: two adapters are called {one.name!r}; give each a unique name")
     return given
+
+
+def _record_of(sources: Sequence[Any], accept: Sequence[Any]) -> ModelRecord | None:
+    """Pass the inputs that come from a federation through the gate, and return what their merge inherits."""
+    paths = [Path(each) for each in sources if isinstance(each, str | PathLike)]
+    folders = [path for path in paths if (path / RECORD_FILE).exists()]
+    earlier = [each._record for each in sources if isinstance(each, MergedAdapter) and each._record]
+    if not (folders or earlier):
+        return None
+    from raflora.cli.results.merged_origin import merged_origin  # noqa: PLC0415 - imports gRPC
+
+    return merged_origin(folders, earlier, accept)
 
 
 def _positive_int(value: Any, what: str) -> int:

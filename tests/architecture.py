@@ -83,6 +83,7 @@ CALLED_ONLY_IN: Mapping[tuple[str, ...], tuple[str, ...]] = {
     ("*ledger.spend", "*.charge"): (_RUNNER,),
     ("*.submit_update", "*.begin_upload", "*client.upload", "*transfers.upload"): ("worker/agent/transport/*",),
     ("*client.join", "*client.leave", "*.fail_task", "*.report_gain", "*.report_retention"): (_NOTICES,),
+    ("*.report_clearance",): (_NOTICES,),
     ("*.heartbeat",): ("worker/agent/lease.py",),
 }
 
@@ -126,7 +127,7 @@ PURE_MAY_USE = frozenset(
     | {"raflora.common.reports.protection", "raflora.common.reports.combined_metrics", "raflora.common.modes"}
     | {"raflora.common.recipe.versions", "raflora.common.recipe.skipping", "raflora.common.lora.training_plan"}
     | {"raflora.common.changes.references", "raflora.common.recipe.momentum", "raflora.common.reports.retention"}
-    | {"raflora.common.recipe.run_length", "raflora.common.reports.knowledge"}
+    | {"raflora.common.recipe.run_length", "raflora.common.reports.knowledge", "raflora.common.reports.clearance"}
 )
 # Standard library modules that a pure function must not use.
 IMPURE = frozenset(

@@ -140,6 +140,11 @@ class SitePolicy(_SumSwitches):
     """Whether to send how many built-in general questions a chat model's global adapter gets right. No record is read
     for that. Unset: true, unless `may_send_metrics` is false at a site without `privacy`, or this worker has already
     joined without this offer."""
+    may_send_clearance: bool | None = None
+    """Whether to tell the operator if the global adapter has passed or failed this site's own leakage test, or may
+    hold a person who has opted out. The operator's upload of a model that writes text needs every site's pass. No mask
+    or noise covers it. Unset: true, unless the site has `privacy`, `may_send_metrics` is false, or this worker has
+    already joined without this offer."""
     min_cell_size: int = Field(default=1, ge=1)
     """Minimum number of records behind any count in the class counts and the data summary. Smaller cells of the
     confusion matrix are rounded to 0 or to this value, smaller score bins are merged, and other small counts are

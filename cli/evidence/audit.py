@@ -115,8 +115,9 @@ async def audit(
     """Test whether an adapter reveals its training records.
 
     A model that writes text passes if it recites no person's name or number of this site's records that was not in its
-    prompt. Any other model passes if membership inference fails. Nothing leaves the site, and the report names no
-    record. The exit code is 0 only for a pass, with --all-sites at every site.
+    prompt. Any other model passes if membership inference fails. The command sends nothing, and the report names no
+    record. The worker's next start tells the operator whether the global adapter has passed. The exit code is 0 only
+    for a pass, with --all-sites at every site.
     """
     is_at_site = adapter is not None or options != SearchOptions()
     if (state is not None) + (config is not None) + all_sites != 1 or (is_at_site and all_sites) or again > all_sites:

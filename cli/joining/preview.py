@@ -47,6 +47,7 @@ from raflora.worker.agent.guard.report_offer import (
     is_summing,
     limits_of,
     offer_by_settings,
+    offers_clearance,
     offers_preprocessing,
     offers_retention,
 )
@@ -344,6 +345,7 @@ def consent_settings(config: WorkerConfig, handshake: HandshakeResult) -> list[s
     sends = {one.setting: one.name in offer.sent for one in offer.statuses if one.switch}
     sends |= {"may_send_preprocessing": True} if offers_preprocessing(config, handshake) else {}
     sends |= {"may_send_retention": True} if offers_retention(config, handshake) else {}
+    sends |= {"may_send_clearance": True} if offers_clearance(config) else {}
     sends |= {"may_send_own_results": False} if is_summing(config, handshake) else {}
     settings = [f"policy.{setting}={str(does).lower()}" for setting, does in sends.items()]
     if handshake.protection.is_masked and not config.evaluator:
@@ -358,6 +360,9 @@ def _final_reports(config: WorkerConfig, handshake: HandshakeResult) -> Iterator
     if offers_retention(config, handshake):
         full = f"{disclosure.RETENTION} (to decline: --set policy.may_send_retention=false)"
         yield Line(full, "scores on built-in questions", reader=_READABLE)
+    if offers_clearance(config):
+        full = f"{disclosure.CLEARANCE} (to decline: --set policy.may_send_clearance=false)"
+        yield Line(full, "your clearance", reader=_READABLE)
 
 
 def _summed(handshake: HandshakeResult, noise: str = "") -> str:

@@ -44,7 +44,7 @@ from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import Format, require_torch
-from raflora.cli.support.site_model import adapter_in, best_in
+from raflora.cli.support.site_model import adapter_in
 from raflora.cli.watching.listings import list_rounds
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
 from raflora.common.lora.adapter import Adapter, Factors
@@ -157,8 +157,7 @@ async def export(
     _check_flags(form, best=best, from_=from_, base=base, hub=hub)
     folder = prepare_destination(folder, overwrite=overwrite)
     if from_ is not None:
-        from_ = adapter_in(from_)
-        from_ = best_in(from_) if form.round is None else from_
+        from_ = adapter_in(from_, takes_latest=form.round is not None)
         published = _from_folder(from_, form.rank)
     else:
         published = await _from_coordinator(connection, form, best=best, beside=folder)

@@ -29,7 +29,8 @@ if TYPE_CHECKING:
     from raflora.coordinator.global_adapter.publishing import PublishedAdapter
 
 _MAX_RECORD_BYTES = 256 << 20
-BEST_FOLDER = "best"  # subfolder of export_dir; the top level holds the latest adapter
+BEST_FOLDER = "best"  # in export_dir, whose top level holds the best adapter, or else the latest
+LATEST_FOLDER = "latest"  # likewise, while an earlier round is the best
 UPDATE_DIGITS = 16  # of each update's SHA-256
 
 
@@ -131,7 +132,6 @@ class Origin(ModelRecord):
     privacy: PrivacySection | None = None  # None if it is not recorded
     is_renamed: bool = False  # the federation trained these layers under the names of the text-only class
     answer_scores: tuple[AnswerResult, ...] = ()  # of this adapter
-    accepted_risks: tuple[str, ...] = ()  # the kinds of findings despite which it was exported; see sharing.py
     site_budget: Budget | None = None  # of the site from whose state folder it was exported
 
     @property
@@ -153,7 +153,7 @@ class Origin(ModelRecord):
     @property
     def was_never_evaluated(self) -> bool:
         """Whether it is known that none was. A site's folders and `export_dir` record nothing about the rounds."""
-        return bool(self.adapter_digest or self.groups) and not self.is_evaluated
+        return bool(self.groups or (self.privacy and self.privacy.updates is not None)) and not self.is_evaluated
 
     def metrics_reports(self) -> list[status_pb2.MetricsReport]:
         """Parse `reports`. Raises ParseError."""
@@ -213,6 +213,7 @@ def origin_of(
         answer_scores=tuple(_answer_result(one) for one in status.summary.answer_scores if one.round == header.round),
         retention=Retention(tuple(kept.base), tuple(kept.kept)) if kept.base and kept.round == header.round else None,
         knowledge=_knowledge(status.summary.knowledge, header.round),
+        accepted_risks=tuple(header.privacy.initial_findings),
     )
 
 
@@ -245,7 +246,7 @@ def origin_of_published(published: PublishedAdapter, asked_of_sites: Sequence[st
         modules=tuple(module.name for module in manifest.spec.modules),
         modules_to_save=manifest.adapter.modules_to_save,
         manifest_digest=manifest.digest,
-        adapter_digest="",
+        adapter_digest=published.digest,
         method=manifest.aggregation.method,
         round=published.round,
         num_rounds=published.num_rounds,
@@ -260,6 +261,7 @@ def origin_of_published(published: PublishedAdapter, asked_of_sites: Sequence[st
         chat_template=manifest.warm_start.chat_template if manifest.warm_start else "",
         temperature=published.temperature,
         privacy=privacy_section(published.privacy, asked_of_sites) if published.privacy else None,
+        accepted_risks=published.privacy.initial_findings if published.privacy else (),
     )
 
 

@@ -54,7 +54,7 @@ def privacy_facts(origin: Origin) -> dict[str, str]:
     }
     if origin.site_adapter:
         facts["Warm start"] = _UNKNOWN
-        facts["Leakage test"] = f"{_UNKNOWN}; the result of `raflora audit` stays at the site"
+        facts["Leakage test"] = f"{_UNKNOWN}; the report of `raflora audit` stays at the site"
         facts["The federation's protection"] = "see the model card of the operator's export"
     if origin.is_site_model:
         facts["Differential privacy"] = "none for this site's records, to which the adapter was fitted without noise"

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 import signal
 import sys
 from collections.abc import Sequence
@@ -13,7 +14,7 @@ import numpy as np
 import structlog
 from cyclopts import Parameter
 
-from raflora.cli.results.origin import BEST_FOLDER, origin_of_published
+from raflora.cli.results.origin import BEST_FOLDER, LATEST_FOLDER, origin_of_published
 from raflora.cli.setup.initial_adapter import read_initial_adapter
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError, DatabaseAway, NotLeader, TooBusy, Unavailable
@@ -70,8 +71,8 @@ async def coordinator(
     try:
         await run_coordinator(
             settings,
-            on_published=partial(_export, folder, asked=asked) if folder else None,
-            on_best=partial(_export, folder / BEST_FOLDER, asked=asked) if folder else None,
+            on_published=partial(_export_latest, folder, asked=asked) if folder else None,
+            on_best=partial(_export_best, folder, asked=asked) if folder else None,
             read_adapter=read_initial_adapter,
         )
     except (NotLeader, TooBusy, Unavailable) as error:
@@ -90,7 +91,7 @@ def _check_export_dir(settings: CoordinatorConfig) -> None:
         return
     journal = sqlite_file(settings.store.journal) if settings.store.journal else settings.state_dir / JOURNAL_FILE
     has_journal = journal is None or journal.exists()  # a standby may start before its database server answers
-    for folder in (top, top / BEST_FOLDER):
+    for folder in (top, top / BEST_FOLDER, top / LATEST_FOLDER):
         record = record_in(folder)
         has_record = record.federation == settings.name if record else (folder / RECORD_FILE).exists()
         if (folder / WEIGHTS_FILE).exists() and not (has_journal and has_record):
@@ -103,6 +104,26 @@ def restart_process() -> NoReturn:
     """Re-execute the same command in this process, abandoning the work of all threads."""
     sys.stdout.flush()
     os.execve(sys.executable, sys.orig_argv, environment_for_restart())  # noqa: S606 - our own command line
+
+
+def _export_latest(top: Path, published: PublishedAdapter, asked: Sequence[str]) -> None:
+    if published.is_result:
+        _export_result(top, published, asked)
+    else:
+        _export(top / LATEST_FOLDER, published, asked)
+
+
+def _export_best(top: Path, published: PublishedAdapter, asked: Sequence[str]) -> None:
+    _export(top / BEST_FOLDER, published, asked)
+    if published.is_result:
+        _export_result(top, published, asked)
+
+
+def _export_result(top: Path, published: PublishedAdapter, asked: Sequence[str]) -> None:
+    """Put the scored adapter where PEFT and every command find it."""
+    _export(top, published, asked)
+    if published.is_latest and (top / LATEST_FOLDER / RECORD_FILE).exists():
+        shutil.rmtree(top / LATEST_FOLDER)
 
 
 def _export(folder: Path, published: PublishedAdapter, asked: Sequence[str] = ()) -> None:

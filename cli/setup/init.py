@@ -1,5 +1,6 @@
 """The work of `raflora init`: a certificate authority (CA), the operator's identity and the settings file."""
 
+import json
 import re
 import socket
 import time
@@ -15,13 +16,13 @@ from pydantic import ValidationError
 from raflora.cli.admin.authority import ACCESS_DAYS, open_authority
 from raflora.cli.results.origin import Budget, Origin
 from raflora.cli.results.risks import Risk
-from raflora.cli.results.sharing import Finding, check_may_leave, findings_on, read_source
+from raflora.cli.results.sharing import Finding, check_may_leave, findings_on, read_source, recorded_risks
 from raflora.cli.setup.init_model import EXAMPLE, UNKNOWN_HEAD, ModelSections, model_sections
 from raflora.cli.setup.init_options import ModelOptions, UpdateOptions
 from raflora.cli.setup.initial_adapter import read_folder, rehearse, warm_sections
 from raflora.cli.setup.settings_file import settings_text
 from raflora.cli.support.base_location import local_base, note_base
-from raflora.cli.support.site_model import adapter_in, best_in
+from raflora.cli.support.site_model import adapter_in
 from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import ADDRESS_FILE
 from raflora.common.errors import ConfigError
@@ -104,9 +105,10 @@ def create_federation(
     place |= time_limit
     text = note = ""
     if settings not in found and from_adapter is not None:
-        start = best_in(adapter_in(from_adapter))
+        start = adapter_in(from_adapter)
         text, note = _warm_settings(place, start, subject, updates, accept)
-        note += _check_warm_start(start, accept)
+        text, warnings = _with_findings(text, start, accept)
+        note += warnings
     elif settings not in found:
         sections = model_sections(subject, ask=ask)
         if ask and updates.masked is None and not (subject.model or updates.epsilon):
@@ -165,7 +167,7 @@ def proposed_settings(
     if from_adapter is None:
         text = _settings(place, model_sections(subject), updates)
     else:
-        text, _ = _warm_settings(place, best_in(adapter_in(from_adapter)), subject, updates, accepted)
+        text, _ = _warm_settings(place, adapter_in(from_adapter), subject, updates, accepted)
     if UNKNOWN_HEAD in text:
         raise ConfigError(f"--model {subject.model}: its head layers are unknown; name them, as in --head classifier")
     return tomllib.loads(text)
@@ -276,14 +278,17 @@ def _lost_budget(budget: Budget, updates: UpdateOptions) -> list[Finding]:
     return [Finding("no-budget", why)]
 
 
-def _check_warm_start(folder: Path, accepted: Collection[Risk]) -> str:
-    """Raise Failed unless every site may receive these weights, and return the lines on the accepted findings."""
+def _with_findings(settings: str, folder: Path, accepted: Collection[Risk]) -> tuple[str, str]:
+    """Raise Failed unless every site may receive these weights. Return the settings that inherit, and the warnings."""
     if not (folder / RECORD_FILE).exists():
-        return ""
+        return settings, ""
     source = read_source(folder)
     findings = findings_on(source.origin, source, is_sent=True)
     check_may_leave(findings, accepted)
-    return "".join(f"{each.warning}\n" for each in findings)
+    if inherited := recorded_risks(findings):
+        line = f"initial_findings = {json.dumps(inherited)}  # every export of this federation inherits them"
+        settings = settings.replace("\ninitial_digest =", f"\n{line}\ninitial_digest =")
+    return settings, "".join(f"{each.warning}\n" for each in findings)
 
 
 def _earlier_protection(origin: Origin | None) -> tuple[int, list[str]]:

@@ -4,7 +4,7 @@ import shlex
 from contextlib import suppress
 from pathlib import Path
 
-from raflora.cli.results.origin import BEST_FOLDER, read_origin
+from raflora.cli.results.origin import BEST_FOLDER, LATEST_FOLDER, read_origin
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import hint
 from raflora.cli.support.site_settings import settings_for
@@ -17,13 +17,13 @@ from raflora.worker.agent.personalization.site_model import changes_since, site_
 from raflora.worker.config import WorkerConfig
 
 
-def adapter_in(folder: Path) -> Path:
-    """Return the adapter that a state folder holds, and say which it is. Any other folder is returned as it is.
+def adapter_in(folder: Path, *, takes_latest: bool = False) -> Path:
+    """Return a state folder's model or an `export_dir`'s scored round, and say which it is, or else the folder.
 
     Raises ConfigError if the site has none yet.
     """
     if not has_had_worker(folder):
-        return folder
+        return latest_in(folder) if takes_latest else _best_in(folder)
     if (folder / HOME / RECORD_FILE).exists():
         read_origin(folder / HOME)  # another adapter must not stand in for a damaged one
     if (model := site_model(folder)) is None:
@@ -39,8 +39,13 @@ def adapter_in(folder: Path) -> Path:
     return model.folder
 
 
-def best_in(folder: Path) -> Path:
-    """Return the best round's folder if this is an `export_dir` in which an earlier round is the best."""
+def latest_in(folder: Path) -> Path:
+    """Return where an `export_dir` has its latest round."""
+    return folder / LATEST_FOLDER if (folder / LATEST_FOLDER / RECORD_FILE).exists() else folder
+
+
+def _best_in(folder: Path) -> Path:
+    """Return the best round's folder if a stored `export_dir` has a later round at its top."""
     if not (folder / BEST_FOLDER / RECORD_FILE).exists():
         return folder
     latest = read_origin(folder)

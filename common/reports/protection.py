@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from raflora.common.reports.clearance import UNTESTED
 from raflora.common.text.formatting import plain
 
 MAX_GROUP_BY_CHARS = 100
@@ -66,6 +67,7 @@ class SiteRecord:
     is_in_bases: bool = False  # the initial adapter's directions come from its data
     passes: float | None = None  # over its training records; None: the coordinator did not say
     partial_updates: int = 0
+    clearance: str = UNTESTED  # see clearance.py
 
     @property
     def holds_data(self) -> bool:
@@ -79,3 +81,4 @@ class PrivacyRecord:
 
     sites: tuple[SiteRecord, ...] = ()
     leakage: tuple[float, ...] = ()  # the sum of the tested sites' `leakage_vector`; empty: not tested
+    initial_findings: tuple[str, ...] = ()  # on the adapter of its warm start

@@ -238,6 +238,7 @@ _RETRIED = {
         "FailTask",
         "ReportGain",
         "ReportRetention",
+        "ReportClearance",
         "Leave",
     ),
     "raflora.v1.StatusService": ("GetStatus", "ListRounds", "ListClients", "GetDataReport"),

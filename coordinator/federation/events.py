@@ -7,7 +7,7 @@ cannot rewrite a federation's history. Event names are permanent, and an unknown
 from dataclasses import dataclass
 
 from raflora.common.secure_aggregation.roster import MaskedStep
-from raflora.coordinator.federation.gains import GainReported, RetentionReported
+from raflora.coordinator.federation.gains import ClearanceReported, GainReported, RetentionReported
 from raflora.coordinator.federation.head import Retraining
 from raflora.coordinator.federation.leaving import ClientLost
 from raflora.coordinator.federation.pooling import EvaluationClosed
@@ -296,6 +296,7 @@ Event = (
     | TaskFailed
     | GainReported
     | RetentionReported
+    | ClearanceReported
     | RoundExtended
     | RoundClosed
     | RoundAbandoned

@@ -8,7 +8,7 @@ from raflora.common.reports.sums import LEAKAGE
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation import events
 from raflora.coordinator.federation.claims import weakest
-from raflora.coordinator.federation.gains import GainReported, RetentionReported
+from raflora.coordinator.federation.gains import ClearanceReported, GainReported, RetentionReported
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.leaving import (
     ClientLost,
@@ -64,6 +64,9 @@ def evolve(state: State, event: events.Event) -> State:  # noqa: C901, PLR0912 -
             return _task_failed(state, event)
         case GainReported(client_id, gain):
             return state.with_client(replace(state.clients[client_id], gain=gain))
+        case ClearanceReported(client_id, number, clearance):
+            client = state.clients[client_id]
+            return state.with_client(replace(client, clearances={**client.clearances, number: clearance}))
         case RetentionReported():
             return replace(state, retention=event)
         case events.RoundExtended(deadline_at):

@@ -1,4 +1,4 @@
-"""What sites report of the result: their gains over local-only training, and what it keeps of the base model."""
+"""What sites report of the result: their gains, what it keeps of the base model, and whether they clear it."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -122,3 +122,12 @@ class RetentionReported:
     def _severity(self) -> tuple[bool, int, int]:
         found = self.retention
         return found.has_clear_loss, sum(found.base) - sum(found.kept), sum(found.base)
+
+
+@dataclass(frozen=True)
+class ClearanceReported:
+    """The journal event for a site's word on a round's adapter."""
+
+    client_id: str
+    round: int
+    clearance: str

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import asdict, replace
 
+from raflora.common.reports.clearance import clearance_in
 from raflora.common.reports.protection import PrivacyRecord, SiteRecord
 from raflora.coordinator.federation.claims import PrivacyClaim
 from raflora.coordinator.federation.rounds import Audit
@@ -52,5 +53,6 @@ def privacy_record(state: State, number: int) -> PrivacyRecord:
         budget = asdict(claim) if (claim := claims.get(name)) else {}
         if name in claims or has_withdrawn:
             site = SiteRecord(name, updates.get(name, 0), name in in_head, has_withdrawn, name in tested, **budget)
-            sites.append(replace(site, is_in_bases=name in in_bases))
+            clearance = clearance_in(client.clearances, number)
+            sites.append(replace(site, is_in_bases=name in in_bases, clearance=clearance))
     return PrivacyRecord(tuple(sites), audit.values if audit else ())

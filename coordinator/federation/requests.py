@@ -136,6 +136,15 @@ class ReportGain:
 
 
 @dataclass(frozen=True)
+class ReportClearance:
+    """A client's word on whether a round's global adapter may be passed on."""
+
+    client_id: str
+    round: int
+    clearance: str
+
+
+@dataclass(frozen=True)
 class ReportRetention:
     """A client's report of what a round's global adapter keeps of its base model."""
 
@@ -327,6 +336,7 @@ type Request = (
     | Fail
     | ReportGain
     | ReportRetention
+    | ReportClearance
     | Pause
     | Resume
     | Stop

@@ -116,6 +116,7 @@ class Client:
     rounds_contributed: int = 0
     last_failure: str = ""
     gain: Gain | None = None  # its gain over local-only training; None: not reported
+    clearances: Mapping[int, str] = field(default_factory=dict)  # its word on each round that it has reported on
     heard_at: float | None = None  # the last contact of a lost client, if it is known
     changed_preprocessing: bool = False  # it joined with other preprocessing after contributing
 

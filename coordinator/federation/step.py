@@ -13,6 +13,7 @@ from math import inf
 from typing import Any
 
 from raflora.common.errors import InvalidRequest, StaleRound, StaleSlice, UnknownTask, UpdateConflict
+from raflora.common.reports.clearance import REPORTED, UNTESTED
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import (
     AdapterPublished,
@@ -27,7 +28,7 @@ from raflora.coordinator.federation.events import (
     UpdateAccepted,
 )
 from raflora.coordinator.federation.evolve import evolve
-from raflora.coordinator.federation.gains import GainReported, RetentionReported, check_gain
+from raflora.coordinator.federation.gains import ClearanceReported, GainReported, RetentionReported, check_gain
 from raflora.coordinator.federation.head import DECLINED, Head
 from raflora.coordinator.federation.leaving import ClientLost
 from raflora.coordinator.federation.requests import (
@@ -51,6 +52,7 @@ from raflora.coordinator.federation.requests import (
     Publish,
     PublishHead,
     PublishSums,
+    ReportClearance,
     ReportGain,
     ReportRetention,
     Request,
@@ -291,6 +293,16 @@ def _report_retention(state: State, request: ReportRetention, _now: float) -> De
     return Outcome.ACCEPTED, (event,)
 
 
+def _report_clearance(state: State, request: ReportClearance, _now: float) -> Decision:
+    earlier = known_client(state, request.client_id).clearances.get(request.round, UNTESTED)
+    if request.clearance not in REPORTED:
+        found = f"client {request.client_id!r}: clearance {request.clearance[:20]!r}"
+        raise InvalidRequest(f"{found}; one of {', '.join(REPORTED)} is expected")
+    if request.round != state.result_round or request.clearance == earlier:
+        return NOTHING
+    return Outcome.ACCEPTED, (ClearanceReported(request.client_id, request.round, request.clearance),)
+
+
 def _submitted_to(state: State, request: SubmitUpdate | SubmitEvaluation, kind: Kind) -> Assignment | Outcome:
     """Return the assignment that a submission belongs to, or the submission's outcome if its round is over."""
     if opened := state.open_as(kind, request.number, request.attempt):
@@ -366,6 +378,7 @@ _DECISIONS: Mapping[type[Request], Callable[[State, Any, float], Decision]] = {
     AnswerStep: answer_step,
     SubmitEvaluation: _submit_evaluation,
     Fail: _fail,
+    ReportClearance: _report_clearance,
     ReportGain: _report_gain,
     ReportRetention: _report_retention,
     Pause: operating.pause,

@@ -35,6 +35,8 @@ from raflora.coordinator.watching.participation import record_with_passes
 
 _MAX_WAIT_SECONDS = 60.0  # an upper bound; any state change ends the wait
 
+type _Version = tuple[int, int, float | None, tuple[object, ...]]
+
 log = structlog.get_logger()
 
 
@@ -52,6 +54,9 @@ class PublishedAdapter:
     protection: ProtectionSummary | None = None
     temperature: float | None = None  # for the export to apply; `adapter` does not include it
     privacy: PrivacyRecord | None = None
+    is_result: bool = True  # the status scores it: it is the best one, or no trained round is
+    is_latest: bool = True
+    digest: str = ""  # as the status shows it
 
 
 def temperature_of(manifest: Manifest, state: State, number: int) -> float | None:
@@ -90,7 +95,7 @@ class Publisher:
         self._pool = make_pool(context.config.aggregation.processes)
         self._merging = self._removals = 0
         self._exporting = asyncio.Lock()  # allows only one writer of the export folder
-        self._exported: tuple[int, int, float | None, int] = (0, 0, None, 0)  # `_newest` at this process's last export
+        self._exported: _Version = (0, 0, None, ())  # `_newest` at this process's last export
 
     def close(self) -> None:
         """Shut down the aggregation pool."""
@@ -179,7 +184,7 @@ class Publisher:
             return
         engine = self._context.engine
         version = -1
-        exported = ("", 0)
+        exported: tuple[str, tuple[object, ...]] = ("", ())
         while not engine.changes.is_over:
             version = await engine.changes.wait(version, _MAX_WAIT_SECONDS)
             best = engine.state.best
@@ -187,7 +192,8 @@ class Publisher:
                 continue
             exported = best.adapter_digest, self._records
             with self._context.pinned(best.adapter_digest):  # the best adapter may change during the export
-                await self._export(self._on_best, best.round, best.adapter_digest)
+                async with self._exporting:
+                    await self._export(self._on_best, best.round, best.adapter_digest)
 
     async def _publish_round(self, command: Aggregate, until_exported: ExitStack) -> None:
         wait = self._context.retry_while_storage_is_blocked
@@ -274,17 +280,20 @@ class Publisher:
             log.warning("a slice could not be made", why=str(error))
 
     @property
-    def _records(self) -> int:
+    def _records(self) -> tuple[object, ...]:
+        """What changes an adapter's privacy record. It is empty until anything has."""
         state = self._context.engine.state
-        return len(state.audits) + len(state.retrainings) + self._removals
+        count = len(state.audits) + len(state.retrainings) + self._removals
+        clients = state.clients.items() if state.has_finished else ()  # a large cohort changes the state often
+        return (*[count] * bool(count), *((name, each.clearances) for name, each in clients if each.clearances))
 
     @property
-    def _newest(self) -> tuple[int, int, float | None, int]:
-        """The latest round, the global adapter's round, its temperature, and a count of changes to its record."""
+    def _newest(self) -> _Version:
+        """The latest round, the global adapter's round, its temperature, and the changes to its record."""
         state = self._context.engine.state
         manifest = self._context.manifest
         temperature = temperature_of(manifest, state, state.adapter_round) if manifest else None
-        return state.round, state.adapter_round, temperature, state.round and self._records
+        return state.round, state.adapter_round, temperature, self._records if state.round else ()
 
     async def _export_newest(self, export: Callable[[PublishedAdapter], None]) -> None:
         async with self._exporting:
@@ -309,6 +318,7 @@ class Publisher:
             used, differs = trained_preprocessing(state, prefers_chat=manifest.model.prefer_chat)
             num_rounds = state.known_rules.num_rounds
             protection = protection_of(manifest, state, number)
+            findings = context.config.adapter.initial_findings
             published = PublishedAdapter(
                 adapter,
                 manifest,
@@ -319,7 +329,10 @@ class Publisher:
                 state.changes,
                 protection,
                 temperature_of(manifest, state, number),
-                record_with_passes(state, manifest, number),
+                replace(record_with_passes(state, manifest, number), initial_findings=findings),
+                is_result=number == (state.result_round or state.adapter_round),
+                is_latest=number == state.adapter_round,
+                digest=digest,
             )
             await context.on_disk(export, published)
             reach("adapter.exported")

@@ -25,9 +25,16 @@ from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.pooling import max_count_bytes
-from raflora.coordinator.federation.requests import ReportGain, ReportRetention, SubmitEvaluation, SubmitUpdate
+from raflora.coordinator.federation.requests import (
+    ReportClearance,
+    ReportGain,
+    ReportRetention,
+    SubmitEvaluation,
+    SubmitUpdate,
+)
 from raflora.coordinator.federation.rounds import Kind, PartialSteps, Update
-from raflora.coordinator.federation.state import Phase, Profile
+from raflora.coordinator.federation.state import Phase, Profile, State
+from raflora.coordinator.global_adapter.publishing import temperature_of
 from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.identity.caller import current_caller, own_client_id, own_enrol_key
 from raflora.coordinator.membership.preprocessing_check import differing_settings
@@ -139,6 +146,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             heartbeat_seconds=min(lease_ttl_seconds / 3, _LONGEST_HEARTBEAT_SECONDS),
             lease_ttl_seconds=lease_ttl_seconds,
             chunk_bytes=CHUNK_BYTES,
+            initial_findings=self._service.config.adapter.initial_findings,
             wire_dtype=manifest.adapter.wire_dtype,
             status_sentence=self._service.explanation_to_sites(),
             warnings=[
@@ -168,7 +176,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         is_finished = state.phase is Phase.FINISHED
         has_result = is_finished and request.wants_result and state.round > 0
         best = state.best if has_result else None
-        return pb.PollTaskResponse(
+        response = pb.PollTaskResponse(
             task=message,
             finished=is_finished,
             result=await self._result_for(request, state.adapter_round, state.adapter_digest) if has_result else None,
@@ -177,6 +185,9 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             # Explain only the absence of a task: the explanation scans the whole cohort, which polls all at once.
             status_sentence="" if task is not None else self._service.explanation_to_sites(),
         )
+        if has_result:
+            await self._add_whole(response, state)
+        return response
 
     async def Heartbeat(self, request: pb.HeartbeatRequest, context: Context) -> pb.HeartbeatResponse:
         """Record the client's progress and tell it whether to continue."""
@@ -343,6 +354,12 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         await self._service.change(ReportRetention(request.client_id, counts.round, retention))
         return pb.ReportRetentionResponse()
 
+    async def ReportClearance(self, request: pb.ReportClearanceRequest, context: Context) -> pb.ReportClearanceResponse:
+        """Record a site's word on the federation's result."""
+        await self._service.known_member(request.client_id, request.enrol_key)
+        await self._service.change(ReportClearance(request.client_id, request.round, request.clearance))
+        return pb.ReportClearanceResponse()
+
     async def Leave(self, request: pb.LeaveRequest, context: Context) -> pb.LeaveResponse:
         """Record that a client is leaving. A client that gives a reason may never have joined."""
         await self._service.leave(request.client_id, request.enrol_key, request.reason)
@@ -369,6 +386,19 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             plan=plan_message(plan),
             evaluation=self._evaluation(),
         )
+
+    async def _add_whole(self, response: pb.PollTaskResponse, state: State) -> None:
+        """Add what a site needs to keep and test the very weights that the operator exports."""
+        context = self._service.context
+        manifest = context.known_manifest
+        rank = manifest.adapter.global_rank
+        digest = state.best.adapter_digest if state.best else state.adapter_digest
+        response.adapter_digest = digest
+        response.temperature = temperature_of(manifest, state, state.result_round) or 0.0
+        if response.result.lora_rank == rank or response.result.HasField("remainder"):
+            adapter = blob_message(await context.slices.to_keep(digest, rank))
+            whole = pb.Result(adapter=adapter, lora_rank=rank, scaling=manifest.scaling(rank), round=state.result_round)
+            response.whole.CopyFrom(whole)
 
     def _takes_configured(self, request: pb.PollTaskRequest) -> bool:
         """Return whether the worker decodes a remainder of the federation's precision."""

@@ -100,7 +100,7 @@ def sent_by_sites(config: CoordinatorConfig) -> list[str]:
         noised = disclosure.describe_noised_sums(has_head=asked.wants_statistics)
         noised += (one.words(wording) for one in sums if one is not HEAD_STATISTICS)
         how = f"with the noise that the site's budget requires; {disclosure.SUMMED.format(asked.min_organisations)}"
-        unnoised = [preprocessing, *[disclosure.RETENTION] * asked.wants_retention]
+        unnoised = [preprocessing, disclosure.CLEARANCE, *[disclosure.RETENTION] * asked.wants_retention]
         rest = disclosure.MASKING, *(f"{each} (if the site's policy allows)" for each in unnoised), disclosure.PROGRESS
         return [*(f"{words}, {how}" for words in noised), *rest, disclosure.TECHNICAL]
     update = disclosure.describe_update(
@@ -114,6 +114,7 @@ def sent_by_sites(config: CoordinatorConfig) -> list[str]:
         (preprocessing, bool(task_spec(config.model.task).processor)),
         (disclosure.describe_metrics(config.model.task), True),
         (disclosure.GAIN, True),
+        (disclosure.CLEARANCE, True),
         (disclosure.RETENTION, asked.wants_retention),
     )
     return [

@@ -114,6 +114,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         state = state if found.round else without_late_statistics(state)
         manifest = self._service.context.known_manifest
         used, differs = trained_preprocessing(state, prefers_chat=manifest.model.prefer_chat)
+        inherited = {"initial_findings": self._service.config.adapter.initial_findings}
         return pb.AdapterHeader(
             digest=found.reference.digest,
             size_bytes=found.reference.size_bytes,
@@ -130,7 +131,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
             preprocessing=None if used is None else federation_pb2.Preprocessing(**asdict(used)),
             preprocessing_differs=differs,
             protection=federation_pb2.Protection(**asdict(protection_of(manifest, state, found.round))),
-            privacy=pb.PrivacyRecord(**asdict(record_with_passes(state, manifest, found.round))),
+            privacy=pb.PrivacyRecord(**asdict(record_with_passes(state, manifest, found.round)) | inherited),
             chat_template=manifest.warm_start.chat_template if manifest.warm_start else "",
             temperature=temperature_of(manifest, state, found.round),
             skipped_rounds=sorted(set(range(1, found.round)) - state.lineage_of(found.round)),

@@ -3,6 +3,7 @@
 They come from the journal, so they outlast the workers and a restart. A command never holds a site's text.
 """
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -12,6 +13,7 @@ from raflora.common.modes import Protection
 from raflora.common.recipe.rules import has_local_pass
 from raflora.common.reports import leakage
 from raflora.common.reports.answer_scores import EXACT_MATCH
+from raflora.common.reports.clearance import CLEARED, IN_WORDS, UNTESTED, clearance_in
 from raflora.common.reports.protection import unit_in_words
 from raflora.common.reports.retention import GLOBAL_ADAPTER, Retention
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
@@ -217,7 +219,13 @@ def _protection(state: State, config: CoordinatorConfig, tests: dict[Audit, leak
         details.append("None of this covers the training data of the warm start.")
     if held := _num_withdrawn_in_adapter(state):
         details.append(f"The latest adapter holds data of {held} of the withdrawn sites.")
-    has_alarm = any(verdict in _ALARMS for verdict in tests.values())
+    words = Counter(clearance_in(state.clients[name].clearances, state.result_round) for name in state.adapter_claims)
+    details += [
+        f"{words[word]} of {words.total()} sites report that round {state.result_round} {text}."
+        for word, text in IN_WORDS.items()
+        if words[word]
+    ]
+    has_alarm = any(verdict in _ALARMS for verdict in tests.values()) or bool(words.keys() - {CLEARED, UNTESTED})
     return Answer(headline, tuple(details), needs_attention=budget.needs_attention or has_alarm or held > 0)
 
 

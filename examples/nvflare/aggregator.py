@@ -24,7 +24,7 @@ class RankAware(ModelAggregator):
     def aggregate_model(self) -> FLModel:
         """Aggregate the collected adapters into the next global adapter."""
         self.merged = raflora.merge(self.updates, rank=self.rank, previous=self.merged)
-        self.merged.save(self.folder)
+        self.merged.save(self.folder, overwrite=True)
         self.info(str(self.merged.report))
         return FLModel(params=self.merged.state_dict("torch"))
 

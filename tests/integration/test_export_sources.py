@@ -11,11 +11,13 @@ import numpy as np
 import pytest
 from coordinators import CoordinatorProcess, clients_of, config_of, observing, settings_of
 
+import raflora
 from raflora.cli.main import main
 from raflora.cli.one_machine.federation import Export, run_export
 from raflora.cli.results.origin import read_origin
 from raflora.cli.run.coordinator import _check_export_dir
-from raflora.common.errors import ConfigError
+from raflora.cli.support.site_model import adapter_in
+from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.reports.leakage import Verdict
 from raflora.common.system.digests import digest_of_file
 from raflora.worker.adapter_files.model_record import write_origin
@@ -75,7 +77,7 @@ def test_every_source_gives_the_same_product(rank: int, federation: Federation, 
     assert export(tmp_path / "one", "--coordinator", federation.address, "--rank", rank, "--round=0") == 0
     assert export(tmp_path / "two", "--from", federation.export_dir, "--rank", rank, "--round=0") == 0
     assert export(tmp_path / "three", "--from", tmp_path / "one", "--pad-to", 16) == 0
-    expected = product(federation.export_dir, rank)
+    expected = product(federation.export_dir / "latest", rank)
     for name in ("one", "two", "three"):
         np.testing.assert_allclose(product(tmp_path / name, 16), expected, rtol=1e-5, atol=1e-6)
     config = json.loads((tmp_path / "one" / "adapter_config.json").read_text())
@@ -116,7 +118,10 @@ def test_the_model_card_covers_both_rounds(federation: Federation, tmp_path: Pat
 
 def test_the_coordinators_export_dir_records_its_origin(federation: Federation, tmp_path: Path) -> None:
     origin = read_origin(federation.export_dir)
-    assert (origin.federation, origin.round, origin.global_rank) == ("digits", 2, 8)
+    assert (origin.federation, origin.round, origin.global_rank) == ("digits", 1, 8)
+    assert export(tmp_path / "live", "--coordinator", federation.address) == 0
+    assert digest_of_file(tmp_path / "live" / WEIGHTS_FILE) == digest_of_file(federation.export_dir / WEIGHTS_FILE)
+    assert origin.adapter_digest == read_origin(tmp_path / "live").adapter_digest
     assert export(tmp_path / "adapter", "--from", federation.export_dir) == 0
     assert "Training clients" not in (tmp_path / "adapter" / "README.md").read_text()
 
@@ -146,15 +151,17 @@ def test_the_latest_rounds_failed_audit_keeps_the_best_round_back(source, federa
     latest = shutil.copytree(federation.export_dir, tmp_path / "export")
     (tmp_path / "a").mkdir()
     (tmp_path / "a/lock").touch()
-    record_verdict(tmp_path / "a", digest_of_file(latest / WEIGHTS_FILE), Verdict.LEAKS)
+    record_verdict(tmp_path / "a", digest_of_file(latest / "latest" / WEIGHTS_FILE), Verdict.LEAKS)
     assert export(tmp_path / "out", "--from", tmp_path / source) == 1
     assert "--accept untested" in capsys.readouterr().err
     record_verdict(tmp_path / "a", digest_of_file(latest / "best" / WEIGHTS_FILE), Verdict.PASSED)
     assert export(tmp_path / "out", "--from", tmp_path / source) == 0
 
 
-def test_a_best_round_from_before_a_withdrawal_is_kept_back(federation, tmp_path, capsys) -> None:
-    latest = shutil.copytree(federation.export_dir, tmp_path / "export")
+def test_a_stored_export_dir_gives_its_best_round_unless_that_is_from_before_a_withdrawal(federation, tmp_path, capsys):
+    latest = shutil.copytree(federation.export_dir / "latest", tmp_path / "export")
+    shutil.copytree(federation.export_dir / "best", latest / "best")
+    assert adapter_in(latest) == latest / "best"
     origin = read_origin(latest)
     first, *others = origin.privacy.sites
     sites = (replace(first, has_withdrawn=True, updates=0), *others)  # as after a retraining without it
@@ -162,6 +169,22 @@ def test_a_best_round_from_before_a_withdrawal_is_kept_back(federation, tmp_path
     assert export(tmp_path / "out", "--from", latest / "best") == 1
     assert "--accept withdrawn" in capsys.readouterr().err
     assert export(tmp_path / "out", "--from", latest) == 0
+
+
+def test_a_merge_passes_the_gate_and_keeps_the_findings(federation, tmp_path, capsys) -> None:
+    held = shutil.copytree(federation.export_dir / "best", tmp_path / "held")
+    write_origin(held, replace(read_origin(held), accepted_risks=("leakage",)))
+    with pytest.raises(RafloraError, match=r"kept back: .* accept=\['leakage'\]"):
+        raflora.merge({federation.export_dir: 1, held: 1})
+    merged = raflora.merge({federation.export_dir: 1, held: 1}, accept=["leakage"])
+    raflora.merge({merged: 1}).at_rank(2).save(tmp_path / "merged")
+    assert export(tmp_path / "out", "--from", tmp_path / "merged") == 1
+    assert "--accept leakage" in capsys.readouterr().err
+    assert export(tmp_path / "out", "--from", tmp_path / "merged", "--accept=leakage") == 0
+    with pytest.raises(ConfigError, match="overwrite=True"):
+        merged.save(tmp_path / "merged")
+    raflora.merge({federation.export_dir: 1}).save(tmp_path / "merged", overwrite=True)
+    assert export(tmp_path / "clean", "--from", tmp_path / "merged") == 0
 
 
 @pytest.mark.parametrize("foreign", ["a new federation of the same name", "raflora.json", "best/raflora.json"])

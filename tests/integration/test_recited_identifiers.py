@@ -49,20 +49,24 @@ def run(capsys):
     return run
 
 
-async def train(run, capsys, *settings):
-    """Run a federation of the site `a`, and return its consent text and its logs."""
+async def train(run, capsys, *settings, rank=16, accepted=()):
+    """Run a federation of the site `a`, export it to `operator`, and return the consent text and the logs."""
     save_published(Path("base"), "llama", initializer_range=0.2)
     write("train.jsonl", NUMBERS * 6 + FACTS)
     write("test.jsonl", [{"prompt": "9 two", "response": "y"}])
     await run("init", "fed", "--model", "base", "--name=localhost", f"--port={free_port()}", "--no-secure-aggregation")
     async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=SETTINGS)):
         token = (await run("site", "add", "a", "--folder", "fed")).splitlines()[0]
-        joining = JoinOptions(token, Path("train.jsonl"), "base", rank=16, yes=True)
+        joining = JoinOptions(token, Path("train.jsonl"), "base", rank=rank, yes=True)
         file = await ensure_settings(joining, ("compared_prompts=0", "data.test=test.jsonl", *settings))
         consent = capsys.readouterr().out
         set_up_logs("text", "info")
         with capture_logs() as logs:
             await work(settings_of(WorkerConfig, file))
+        export = "export", "operator", "--identity=fed/operator"
+        if accepted:
+            assert "1 of 1 sites report that round 1 has failed" in await run(*export, code=1)
+        await run(*export, *accepted)
     return consent, logs
 
 
@@ -71,7 +75,7 @@ async def test_a_site_that_sets_nothing_trains_no_number_and_clears_the_global_a
 ):
     monkeypatch.chdir(tmp_path)
     tiny_identifier_classifier(Path("tiny"))
-    consent, logs = await train(run, capsys, "home=off", 'data.identifier_classifiers=["tiny"]')
+    consent, logs = await train(run, capsys, "home=off", 'data.identifier_classifiers=["tiny"]', rank=2)
     assert "identifiers replaced in 12 of 17 records" in consent
     assert "a/identifiers.html" in consent
     digest = digest_of_file(Path("a/adapter/adapter_model.safetensors"))
@@ -81,6 +85,10 @@ async def test_a_site_that_sets_nothing_trains_no_number_and_clears_the_global_a
     report = await run("audit", "a")
     assert re.search(f"Tested on .*: the global adapter of round 1, SHA-256 {digest}", report)
     await run("init", "next", "--from-adapter", "shared")
+    assert digest_of_file(Path("operator/adapter_model.safetensors")) == digest, "although the site trains rank 2"
+    assert "one word on the global adapter" in " ".join(consent.split())
+    assert json.loads(Path("a/egress.jsonl").read_text().splitlines()[-1])["words"] == "cleared"
+    await run("init", "cleared", "--from-adapter", "operator")
     await run("export", "cut", "--from", "a", "--rank=4")
     assert "have passed no test" in await run("init", "untested", "--from-adapter", "cut", code=1)
     Path(f"a/identifier-tests/{digest}.json").write_text("[{")
@@ -91,7 +99,9 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     tmp_path, monkeypatch, capsys, run
 ):
     monkeypatch.chdir(tmp_path)
-    consent, logs = await train(run, capsys, "home=off", "data.replace_identifiers=false")
+    consent, logs = await train(run, capsys, "home=off", "data.replace_identifiers=false", accepted=[ACCEPT])
+    await run("init", "heir", "--from-adapter", "operator", ACCEPT)
+    assert settings_of(CoordinatorConfig, Path("heir/federation.toml")).adapter.initial_findings == ("leakage",)
     assert "every site can read them" in consent
     assert ("needs 100" in consent, "may reveal more of them" in consent) == (False, True)
     assert sum(entry["event"].startswith(LINE) for entry in logs) == 1
@@ -106,7 +116,7 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     assert "one site's copy of the federation's global adapter" in Path("after-run/README.md").read_text()
     assert re.search(refusal, await run("export", "copy", "--from", "after-run", code=1))
     await run("export", "cut", "--from", "after-run", "--rank=4", ACCEPT)
-    assert "records that the weights failed a leakage test" in await run("export", "copy", "--from", "cut", code=1)
+    assert "they are made from, failed a leakage test" in await run("export", "copy", "--from", "cut", code=1)
     assert not any(b"gives away" in file.read_bytes() for file in Path("after-run").iterdir())
 
     report = await run("audit", "a", code=1)

@@ -234,6 +234,8 @@ def test_a_model_from_before_an_opt_out_is_not_exported():
     for source in ("site/a", "site/a/home", "site/a/adapter"):
         assert "the list of opt-outs has changed" in run("export", "out", "--from", source, code=1)[1]
     run("export", "out", "--from", "site/a", "--accept=withdrawn")
+    run("personalize", "site/a", "--again")
+    assert "may hold a person who is now listed" in run("export", "new", "--from", "site/a", code=1)[1]
     shutil.rmtree("site/a/home")
     assert "site/a/adapter may hold a person" in run("export", "copy", "--from", "site/a", code=1)[1].replace(
         f"{Path.cwd()}/", ""

@@ -186,7 +186,7 @@ def test_other_ids_stay_apart():
 def test_an_entry_stands_for_its_id_with_any_leading_zeros(tmp_path):
     assert removed_by(written(tmp_path, "17\n"), ["1", "17.0", "17", "2"]) == {"17.0", "17"}
     for entry in "17\n", "00017\n":
-        assert removed_by(written(tmp_path, entry), ["1", "00017", "17"]) == {"00017", "17"}
+        assert removed_by(written(tmp_path, entry), ["1", "00017", "17", "2"]) == {"00017", "17"}
     assert removed_by(written(tmp_path, "0017\n"), ["1", "017", "17", "2"]) == {"017", "17"}
     assert removed_by(written(tmp_path, "17\n"), ["017", "1", "17"], test="another file") == {"017", "17"}
 

@@ -212,6 +212,7 @@ LOOSE_AND_STRICT: dict[str, tuple[Any, Any, Any]] = {  # two values, and the str
     "may_send_own_results": (None, False, False),
     "may_send_preprocessing": (None, False, False),
     "may_send_retention": (None, False, False),
+    "may_send_clearance": (None, False, False),
     "min_cell_size": (1, 5, 5),
     "min_class_records": (4, 5, 5),
     "require_offline": (True, False, True),

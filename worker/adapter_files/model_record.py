@@ -44,6 +44,7 @@ class ModelRecord(Prompting):
     has_local_base: bool = False  # `base_model` is the name of a folder, which means nothing on the Hub
     retention: Retention | None = None  # of a chat model; None: not checked
     knowledge: Knowledge | None = None  # of the sites' facts, or of its own site's; None: not counted
+    accepted_risks: tuple[str, ...] = ()  # the findings that it has inherited or was exported despite
 
     def __post_init__(self) -> None:
         if self.asked is None:

@@ -79,6 +79,8 @@ class JoinTerms:
     freezes_token_layers: bool = False  # whatever a task's plan says
     token_layers: frozenset[str] | None = None  # as in Loaded
     sends_retention: bool = False  # of the global adapter, when training has ended
+    sends_clearance: bool = False  # likewise
+    initial_findings: tuple[str, ...] = ()  # on the adapter of a warm start
 
     @property
     def num_public_examples(self) -> int:

@@ -40,11 +40,16 @@ async def deliver_final_adapter(context: WorkerContext, terms: JoinTerms, result
 
 
 async def fetch_result(
-    context: WorkerContext, terms: JoinTerms, result: FinalAdapter, folder: Path | None = None
+    context: WorkerContext,
+    terms: JoinTerms,
+    result: FinalAdapter,
+    folder: Path | None = None,
+    *,
+    is_whole: bool = False,
 ) -> Evaluate:
     """Download an adapter into the caches or a folder, and locate it. Raises AdapterMismatch or Unavailable."""
     validation.check_result(result)
-    most = terms.global_rank if terms.trained_parts is TrainedParts.CORE else terms.max_rank
+    most = terms.global_rank if is_whole or terms.trained_parts is TrainedParts.CORE else terms.max_rank
     if not 1 <= result.lora_rank <= most:
         raise AdapterMismatch(f"result: rank {result.lora_rank}; 1 to {most} is expected")
     expected = {"slice": (result.adapter, Layout(terms.spec, result.lora_rank, terms.wire_dtype).size_bytes)}

@@ -1,6 +1,6 @@
 """The question of which identifiers an adapter gives away, for `raflora audit` and at the end of every run.
 
-Nothing of it is sent, and only counts are logged.
+No identifier is sent, and only counts are logged.
 """
 
 import asyncio

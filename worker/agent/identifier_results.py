@@ -11,6 +11,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
+from raflora.common.reports import clearance
 from raflora.common.reports.leakage import Verdict
 from raflora.common.system.durable import rename_durably, write_durably
 from raflora.worker.site_state.recitation import Recitation
@@ -86,6 +87,14 @@ def has_passed(state_dir: Path, digest: str) -> bool:
     """Return whether the weights with this SHA-256 have passed their latest test, and failed none."""
     results = _results_in(_path_for(state_dir, digest))
     return bool(results and results[-1].has_passed) and not failed_tests(state_dir, digest)
+
+
+def clearance_of(state_dir: Path, digest: str) -> str:
+    """Return the word on the weights with this SHA-256. A short test at a restart does not undo a passed audit."""
+    if failed_tests(state_dir, digest):
+        return clearance.LEAKAGE
+    results = _results_in(_path_for(state_dir, digest)) or ()
+    return clearance.CLEARED if any(one.has_passed for one in results) else clearance.UNTESTED
 
 
 def identifier_test_lines(state_dir: Path, digest: str) -> list[str]:

@@ -59,12 +59,14 @@ from raflora.worker.agent.final_adapter import deliver_final_adapter
 from raflora.worker.agent.guard import policy, validation
 from raflora.worker.agent.guard.agreed_protection import check_agreed_protection, mark_of
 from raflora.worker.agent.guard.report_offer import (
+    SENDS_CLEARANCE,
     SENDS_PREPROCESSING,
     SENDS_RETENTION,
     is_summing,
     offered_layer,
     offered_reports,
     preprocessing_to_send,
+    sends_clearance,
     sends_retention,
     summary_to_send,
     summary_to_sum,
@@ -297,6 +299,7 @@ class Agent:
         details = JoinDetails(handshake.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data, used)
         has_retention = await asyncio.to_thread(sends_retention, config, handshake)
         marks = HEAD_STATISTICS.mark * (layer is not None) + offer.marks + SENDS_RETENTION * has_retention
+        marks += SENDS_CLEARANCE * (has_clearance := await asyncio.to_thread(sends_clearance, config))
         marks += mark_of(handshake)
         joined = await notices.send_join(self._context, details, _join_entry(details, marks, counts))
         await self._refuse_unless(lambda: validation.check_join_result(joined))
@@ -324,6 +327,8 @@ class Agent:
             has_noised_sums=is_private,
             noised_counts=(counts.train, counts.test) if counts else None,
             sends_retention=has_retention,
+            sends_clearance=has_clearance,
+            initial_findings=joined.initial_findings,
             is_warm=bool(handshake.initial_adapter_digest),
             freezes_token_layers=policy.freezes_token_layers(config.policy, handshake),
             token_layers=None if loaded.token_layers is None else frozenset(loaded.token_layers),

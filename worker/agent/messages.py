@@ -225,6 +225,7 @@ class JoinResult:
     status_sentence: str
     rank_reason: str = ""  # why this rank was granted
     warnings: tuple[str, ...] = ()  # problems that the site should check
+    initial_findings: tuple[str, ...] = ()  # on the adapter of the warm start
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "warnings", tuple(map(printable, self.warnings[:_MAX_WARNINGS])))
@@ -312,6 +313,15 @@ class FinalAdapter:
 
 
 @dataclass(frozen=True)
+class Exported:
+    """The best adapter, or else the last, as the operator exports it."""
+
+    whole: FinalAdapter | None = None  # None: this site gets only its slice
+    temperature: float | None = None
+    digest: str = ""  # as the status shows it
+
+
+@dataclass(frozen=True)
 class PollResult:
     """The response to a poll, with at most one task."""
 
@@ -321,6 +331,7 @@ class PollResult:
     result: FinalAdapter | None = None  # set if the client requested it and the federation has finished
     best: FinalAdapter | None = None  # likewise, if a round counts as the best
     result_warning: str = ""  # why the status advises against that adapter
+    exported: Exported = Exported()
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "result_warning", printable(self.result_warning))

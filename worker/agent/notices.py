@@ -36,6 +36,12 @@ async def send_retention(context: WorkerContext, round_number: int, retention: R
     await context.client.report_retention(round_number, retention)
 
 
+async def send_clearance(context: WorkerContext, round_number: int, clearance: str) -> None:
+    """Report the site's word on the global adapter. Tries once, like `send_gain`."""
+    await record_egress(context, EgressEntry("clearance", round_number, words=clearance))
+    await context.client.report_clearance(round_number, clearance)
+
+
 async def send_leave(context: WorkerContext, reason: str = "") -> None:
     """Report that this worker is leaving. Without a reason, the notice holds nothing about the site."""
     if reason:

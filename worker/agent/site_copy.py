@@ -1,6 +1,7 @@
 """What every site keeps when the federation ends: the best adapter as a PEFT folder, and a page of its answers.
 
-Both stay in the state folder. A failure is only logged.
+Both stay in the state folder. The weights are byte for byte those of the operator's export, so that one digest names
+what every site has tested. A failure is only logged.
 """
 
 import asyncio
@@ -13,15 +14,23 @@ from pathlib import Path
 import structlog
 
 from raflora.common.errors import RafloraError
+from raflora.common.lora.adapter import Adapter, effective
+from raflora.common.lora.codec import encode
+from raflora.common.reports import clearance
+from raflora.common.reports.calibration import with_temperature
 from raflora.common.reports.retention import GLOBAL_ADAPTER
+from raflora.common.system.digests import digest_of_file
+from raflora.common.system.durable import write_durably
 from raflora.common.system.file_stamp import FileStamp
 from raflora.common.tasks import CUSTOM, task_spec
 from raflora.worker.adapter_files.model_record import record_in
+from raflora.worker.adapter_files.peft_format import WEIGHTS_FILE
 from raflora.worker.agent.context import JoinTerms, WorkerContext
-from raflora.worker.agent.final_adapter import fetch_result
+from raflora.worker.agent.final_adapter import fetch_result, read_result
 from raflora.worker.agent.identifier_check import check_global_adapter, log_untested
+from raflora.worker.agent.identifier_results import clearance_of
 from raflora.worker.agent.messages import FinalAdapter, PollResult
-from raflora.worker.agent.notices import send_retention
+from raflora.worker.agent.notices import send_clearance, send_retention
 from raflora.worker.agent.personalization.answer_page import write_answer_page
 from raflora.worker.agent.personalization.export import GLOBAL_COPY, HOME, ExportContents, write_personalized
 from raflora.worker.agent.personalization.gain import Gain
@@ -34,14 +43,17 @@ from raflora.worker.agent.personalization.history import (
     record_best,
     record_result,
 )
+from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter
 from raflora.worker.agent.personalization.messages import with_state_dir
+from raflora.worker.agent.personalization.resumable_run import DTYPE
 from raflora.worker.agent.personalization.retention import check_retention
 from raflora.worker.agent.personalization.selection import Adapter as Kept
-from raflora.worker.agent.personalization.site_model import site_model
+from raflora.worker.agent.personalization.site_model import may_hold_opt_outs, site_model
 from raflora.worker.agent.stored_texts import deleting_outdated_reports
-from raflora.worker.trainer_protocol import CheckRetention, Evaluate, Load, Loaded
+from raflora.worker.trainer_protocol import CheckRetention, Evaluate, Load, Loaded, RemainderFile
 
 _OWN_ADAPTERS = {Kept.HOME: "this site's personalized adapter", Kept.ALONE: "this site's local-only adapter"}
+_WHOLE = "whole-download"  # in the state folder, until the copy is written and tested
 _NO_COPY = "no copy of the federation's adapter; start the worker again while the coordinator runs"
 
 log = structlog.get_logger()
@@ -81,7 +93,9 @@ class SiteCopy:
             given = await fetch_result(context, self._terms, result, None if is_last else download)
             if is_last:  # it may have displaced the last task's adapter
                 await asyncio.to_thread(record_result, context.config.state_dir, result)
-            folder = await asyncio.to_thread(self._write, load, given, name, polled)
+            whole = await self._fetch_whole(polled.exported.whole, result, given)
+            folder = await asyncio.to_thread(self._write, load, whole or given, name, polled)
+            given = await asyncio.to_thread(self._as_trained, whole or given, given)
             self._usage = _usage(name, self._task, folder, polled.result_warning)
             self._is_rejected = bool(polled.result_warning)
             past = await asyncio.to_thread(read_history, context.config.state_dir)
@@ -91,6 +105,7 @@ class SiteCopy:
             numbered = replace(given, round=result.round or 0)
             with deleting_outdated_reports(context.config.state_dir, context.config.data):
                 self._identifiers = await check_global_adapter(context, numbered, folder, name, opt_outs)
+                await self._report_clearance(folder, result.round, is_whole=whole is not None)
                 if self._loaded.is_chat_model:
                     await self._check(given, folder, result.round)
                 if not (has_pass and will_personalize):  # the pass comes first, and its page has all adapters
@@ -101,6 +116,7 @@ class SiteCopy:
             log.warning(_NO_COPY, why=str(error))
         except Exception:
             log.exception(_NO_COPY)  # the federation succeeded, so the worker must not fail
+        await asyncio.to_thread(shutil.rmtree, context.config.state_dir / _WHOLE, ignore_errors=True)
         if task_spec(self._task).writes_text and not self._identifiers:
             self._identifiers = log_untested("the site has no copy of the federation's adapter")
 
@@ -124,6 +140,45 @@ class SiteCopy:
             folder = self._context.config.state_dir / (HOME if self._task == CUSTOM else "")
             yield _usage(_OWN_ADAPTERS[gain.kept], self._task, folder)
 
+    async def _fetch_whole(self, whole: FinalAdapter | None, own: FinalAdapter, given: Evaluate) -> Evaluate | None:
+        """Return the adapter without the rounding of a remainder, unless the site may not have it."""
+        if whole is None or whole.lora_rank <= own.lora_rank:
+            return given if whole else None
+        folder = self._context.config.state_dir / _WHOLE
+        try:
+            return await fetch_result(self._context, self._terms, whole, folder, is_whole=True)
+        except RafloraError as error:
+            log.warning("this site's copy only approximates the operator's export", why=str(error))
+            return None
+
+    def _as_trained(self, whole: Evaluate, own: Evaluate) -> Evaluate:
+        """Return the same function as a slice with an exact remainder, for which the site's device has the memory."""
+        if whole is own:
+            return own
+        adapter = effective(read_result(whole, self._loaded.spec)[0], scaling=whole.scaling)
+        held = SiteAdapter.divided(adapter, own.lora_rank, scaling=own.scaling)
+        trained, frozen = (self._context.config.state_dir.absolute() / _WHOLE / name for name in ("slice", "frozen"))
+        write_durably(trained, encode(held.adapter))
+        write_durably(frozen, encode(Adapter(held.remainder, {})))
+        remainder = RemainderFile(str(frozen), held.rank, is_exact=True)
+        return Evaluate(str(trained), own.lora_rank, own.scaling, DTYPE, remainder=remainder)
+
+    async def _report_clearance(self, folder: Path, round_number: int | None, *, is_whole: bool) -> None:
+        """Tell the operator what this site knows of the adapter. Only a test of the exported weights clears them."""
+        if not self._terms.sends_clearance or round_number is None:
+            return
+        config = self._context.config
+        digest = await asyncio.to_thread(digest_of_file, folder / WEIGHTS_FILE)
+        word = await asyncio.to_thread(clearance_of, config.state_dir, digest)
+        if word != clearance.LEAKAGE and await asyncio.to_thread(may_hold_opt_outs, config.state_dir, config.data):
+            word = clearance.WITHDRAWN
+        if word == clearance.UNTESTED or (word == clearance.CLEARED and not is_whole):
+            return
+        try:
+            await send_clearance(self._context, round_number, word)
+        except RafloraError as error:
+            log.warning("the operator was not told of this site's test; start the worker again", why=str(error))
+
     async def _check(self, given: Evaluate, folder: Path, round_number: int | None) -> None:
         """Check what the adapter keeps, and report that if the site has offered it."""
         log.info("asking the global adapter general questions")
@@ -142,11 +197,11 @@ class SiteCopy:
                 log.info("the coordinator was not told of these counts", why=str(error))
 
     def _is_start(self, best: FinalAdapter, past: TrainingHistory | None) -> bool:
-        """Return whether the site's model was made from this adapter, or the site has no other to make one from."""
+        """Return whether the site's model was made from this adapter, or is still to be made."""
         model = site_model(self._context.config.state_dir)
         if model and model.sources:
             return best.adapter.digest.startswith(model.sources.global_adapter)
-        return past is not None and past.newest is None
+        return past is not None and (past.newest is None or not past.is_of_own_code)
 
     async def _fetch_last(self, last: FinalAdapter) -> None:
         """Cache the adapter for personalization, since the coordinator may stop while the page is written."""
@@ -160,7 +215,10 @@ class SiteCopy:
             ExportContents.read(given, Kept.TOGETHER, sentence, self._loaded, self._context.config),
             round=result.round if (result := polled.best or polled.result) else None,
             last_round=polled.result.round if polled.result else None,
+            adapter_digest=polled.exported.digest,
         )
+        calibrated = with_temperature(contents.adapter, len(load.order.labels), polled.exported.temperature)
+        contents = replace(contents, adapter=calibrated)
         federation = Federation(load, terms.manifest_digest, terms.wire_dtype.value, terms.global_rank)
         past = read_history(self._context.config.state_dir) or TrainingHistory(federation)  # an evaluator has none
         folder = _claim_folder(self._context.config.state_dir, terms.manifest_digest)

@@ -40,8 +40,8 @@ _BOUNDARY = re.compile(rb'\n|(?=\{"attempt": \d+, "digest": ")')
 class EgressEntry:
     """One entry in the egress log. Only updates contain LoRA factors."""
 
-    # "join", "update", "statistics", "sketch", "evaluation", "gain", "retention", "failure", "masking" (other secure
-    # aggregation messages), or OPT_OUT
+    # "join", "update", "statistics", "sketch", "evaluation", "gain", "retention", "clearance", "failure", "masking"
+    # (other secure aggregation messages), or OPT_OUT
     kind: str
     round: int = 0
     attempt: int = 0

@@ -44,4 +44,4 @@ def main(grid: Grid, context: Context) -> None:
     strategy = RankAware(fraction_evaluate=0.0, min_train_nodes=2, min_available_nodes=2)
     initial = ArrayRecord(get_peft_model_state_dict(adapted(GLOBAL_RANK)))
     strategy.start(grid=grid, initial_arrays=initial, num_rounds=int(context.run_config["num-server-rounds"]))
-    strategy.merged.save(str(context.run_config["folder"]))
+    strategy.merged.save(str(context.run_config["folder"]), overwrite=True)

@@ -378,7 +378,7 @@ class DataSummary(_message.Message):
     def __init__(self, num_records: _Optional[int] = ..., class_counts: _Optional[_Iterable[int]] = ..., test_class_counts: _Optional[_Iterable[int]] = ..., lengths: _Optional[_Iterable[int]] = ..., max_length: _Optional[int] = ..., num_truncated: _Optional[int] = ..., num_empty: _Optional[int] = ..., num_duplicates: _Optional[int] = ..., train_digest: _Optional[str] = ..., test_digest: _Optional[str] = ..., status: _Optional[str] = ...) -> None: ...
 
 class JoinResponse(_message.Message):
-    __slots__ = ("lora_rank", "manifest_digest", "heartbeat_seconds", "lease_ttl_seconds", "chunk_bytes", "wire_dtype", "status_sentence", "rank_reason", "warnings")
+    __slots__ = ("lora_rank", "manifest_digest", "heartbeat_seconds", "lease_ttl_seconds", "chunk_bytes", "wire_dtype", "status_sentence", "rank_reason", "warnings", "initial_findings")
     LORA_RANK_FIELD_NUMBER: _ClassVar[int]
     MANIFEST_DIGEST_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_SECONDS_FIELD_NUMBER: _ClassVar[int]
@@ -388,6 +388,7 @@ class JoinResponse(_message.Message):
     STATUS_SENTENCE_FIELD_NUMBER: _ClassVar[int]
     RANK_REASON_FIELD_NUMBER: _ClassVar[int]
     WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    INITIAL_FINDINGS_FIELD_NUMBER: _ClassVar[int]
     lora_rank: int
     manifest_digest: str
     heartbeat_seconds: float
@@ -397,7 +398,8 @@ class JoinResponse(_message.Message):
     status_sentence: str
     rank_reason: str
     warnings: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, lora_rank: _Optional[int] = ..., manifest_digest: _Optional[str] = ..., heartbeat_seconds: _Optional[float] = ..., lease_ttl_seconds: _Optional[float] = ..., chunk_bytes: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., status_sentence: _Optional[str] = ..., rank_reason: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+    initial_findings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, lora_rank: _Optional[int] = ..., manifest_digest: _Optional[str] = ..., heartbeat_seconds: _Optional[float] = ..., lease_ttl_seconds: _Optional[float] = ..., chunk_bytes: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., status_sentence: _Optional[str] = ..., rank_reason: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., initial_findings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PollTaskRequest(_message.Message):
     __slots__ = ("client_id", "enrol_key", "wait_seconds", "session", "wants_result", "takes_fine_remainder", "takes_ternary_remainder", "takes_rotated_remainder", "takes_unbuilt_slice")
@@ -422,20 +424,26 @@ class PollTaskRequest(_message.Message):
     def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., session: _Optional[str] = ..., wants_result: bool = ..., takes_fine_remainder: bool = ..., takes_ternary_remainder: bool = ..., takes_rotated_remainder: bool = ..., takes_unbuilt_slice: bool = ...) -> None: ...
 
 class PollTaskResponse(_message.Message):
-    __slots__ = ("task", "finished", "status_sentence", "result", "best", "result_warning")
+    __slots__ = ("task", "finished", "status_sentence", "result", "best", "result_warning", "whole", "temperature", "adapter_digest")
     TASK_FIELD_NUMBER: _ClassVar[int]
     FINISHED_FIELD_NUMBER: _ClassVar[int]
     STATUS_SENTENCE_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
     BEST_FIELD_NUMBER: _ClassVar[int]
     RESULT_WARNING_FIELD_NUMBER: _ClassVar[int]
+    WHOLE_FIELD_NUMBER: _ClassVar[int]
+    TEMPERATURE_FIELD_NUMBER: _ClassVar[int]
+    ADAPTER_DIGEST_FIELD_NUMBER: _ClassVar[int]
     task: Task
     finished: bool
     status_sentence: str
     result: Result
     best: Result
     result_warning: str
-    def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., finished: bool = ..., status_sentence: _Optional[str] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., best: _Optional[_Union[Result, _Mapping]] = ..., result_warning: _Optional[str] = ...) -> None: ...
+    whole: Result
+    temperature: float
+    adapter_digest: str
+    def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., finished: bool = ..., status_sentence: _Optional[str] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., best: _Optional[_Union[Result, _Mapping]] = ..., result_warning: _Optional[str] = ..., whole: _Optional[_Union[Result, _Mapping]] = ..., temperature: _Optional[float] = ..., adapter_digest: _Optional[str] = ...) -> None: ...
 
 class Result(_message.Message):
     __slots__ = ("adapter", "remainder", "lora_rank", "scaling", "round", "plan", "evaluation")
@@ -981,6 +989,22 @@ class ReportRetentionRequest(_message.Message):
     def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., retention: _Optional[_Union[Retention, _Mapping]] = ...) -> None: ...
 
 class ReportRetentionResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ReportClearanceRequest(_message.Message):
+    __slots__ = ("client_id", "enrol_key", "round", "clearance")
+    CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
+    ENROL_KEY_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    CLEARANCE_FIELD_NUMBER: _ClassVar[int]
+    client_id: str
+    enrol_key: str
+    round: int
+    clearance: str
+    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., round: _Optional[int] = ..., clearance: _Optional[str] = ...) -> None: ...
+
+class ReportClearanceResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 

@@ -115,6 +115,11 @@ class FederationServiceStub(object):
                 request_serializer=raflora_dot_v1_dot_federation__pb2.ReportRetentionRequest.SerializeToString,
                 response_deserializer=raflora_dot_v1_dot_federation__pb2.ReportRetentionResponse.FromString,
                 _registered_method=True)
+        self.ReportClearance = channel.unary_unary(
+                '/raflora.v1.FederationService/ReportClearance',
+                request_serializer=raflora_dot_v1_dot_federation__pb2.ReportClearanceRequest.SerializeToString,
+                response_deserializer=raflora_dot_v1_dot_federation__pb2.ReportClearanceResponse.FromString,
+                _registered_method=True)
         self.Leave = channel.unary_unary(
                 '/raflora.v1.FederationService/Leave',
                 request_serializer=raflora_dot_v1_dot_federation__pb2.LeaveRequest.SerializeToString,
@@ -240,6 +245,13 @@ class FederationServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportClearance(self, request, context):
+        """Reports whether the site's own tests clear the federation's result for being passed on.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Leave(self, request, context):
         """Leaves the federation. The client may join again later.
         """
@@ -329,6 +341,11 @@ def add_FederationServiceServicer_to_server(servicer, server):
                     servicer.ReportRetention,
                     request_deserializer=raflora_dot_v1_dot_federation__pb2.ReportRetentionRequest.FromString,
                     response_serializer=raflora_dot_v1_dot_federation__pb2.ReportRetentionResponse.SerializeToString,
+            ),
+            'ReportClearance': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportClearance,
+                    request_deserializer=raflora_dot_v1_dot_federation__pb2.ReportClearanceRequest.FromString,
+                    response_serializer=raflora_dot_v1_dot_federation__pb2.ReportClearanceResponse.SerializeToString,
             ),
             'Leave': grpc.unary_unary_rpc_method_handler(
                     servicer.Leave,
@@ -769,6 +786,33 @@ class FederationService(object):
             '/raflora.v1.FederationService/ReportRetention',
             raflora_dot_v1_dot_federation__pb2.ReportRetentionRequest.SerializeToString,
             raflora_dot_v1_dot_federation__pb2.ReportRetentionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportClearance(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raflora.v1.FederationService/ReportClearance',
+            raflora_dot_v1_dot_federation__pb2.ReportClearanceRequest.SerializeToString,
+            raflora_dot_v1_dot_federation__pb2.ReportClearanceResponse.FromString,
             options,
             channel_credentials,
             insecure,

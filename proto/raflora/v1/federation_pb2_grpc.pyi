@@ -74,6 +74,8 @@ class FederationServiceStub:
     """Reports what the site gained over local-only training, if the site policy allows that."""
     ReportRetention: _grpc.UnaryUnaryMultiCallable[_federation_pb2.ReportRetentionRequest, _federation_pb2.ReportRetentionResponse]
     """Reports what a chat model's global adapter keeps of its base model, if the site policy allows that."""
+    ReportClearance: _grpc.UnaryUnaryMultiCallable[_federation_pb2.ReportClearanceRequest, _federation_pb2.ReportClearanceResponse]
+    """Reports whether the site's own tests clear the federation's result for being passed on."""
     Leave: _grpc.UnaryUnaryMultiCallable[_federation_pb2.LeaveRequest, _federation_pb2.LeaveResponse]
     """Leaves the federation. The client may join again later."""
 
@@ -118,6 +120,8 @@ class FederationServiceAsyncStub(FederationServiceStub):
     """Reports what the site gained over local-only training, if the site policy allows that."""
     ReportRetention: _aio.UnaryUnaryMultiCallable[_federation_pb2.ReportRetentionRequest, _federation_pb2.ReportRetentionResponse]  # type: ignore[assignment]
     """Reports what a chat model's global adapter keeps of its base model, if the site policy allows that."""
+    ReportClearance: _aio.UnaryUnaryMultiCallable[_federation_pb2.ReportClearanceRequest, _federation_pb2.ReportClearanceResponse]  # type: ignore[assignment]
+    """Reports whether the site's own tests clear the federation's result for being passed on."""
     Leave: _aio.UnaryUnaryMultiCallable[_federation_pb2.LeaveRequest, _federation_pb2.LeaveResponse]  # type: ignore[assignment]
     """Leaves the federation. The client may join again later."""
 
@@ -255,6 +259,14 @@ class FederationServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_federation_pb2.ReportRetentionResponse, _abc.Awaitable[_federation_pb2.ReportRetentionResponse]]:
         """Reports what a chat model's global adapter keeps of its base model, if the site policy allows that."""
+
+    @_abc_1.abstractmethod
+    def ReportClearance(
+        self,
+        request: _federation_pb2.ReportClearanceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_federation_pb2.ReportClearanceResponse, _abc.Awaitable[_federation_pb2.ReportClearanceResponse]]:
+        """Reports whether the site's own tests clear the federation's result for being passed on."""
 
     @_abc_1.abstractmethod
     def Leave(

@@ -994,15 +994,17 @@ class AdapterHeader(_message.Message):
     def __init__(self, digest: _Optional[str] = ..., size_bytes: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., round: _Optional[int] = ..., base_model: _Optional[str] = ..., base_model_digest: _Optional[str] = ..., task: _Optional[str] = ..., modules: _Optional[_Iterable[str]] = ..., modules_to_save: _Optional[_Iterable[str]] = ..., labels: _Optional[_Iterable[str]] = ..., preprocessing: _Optional[_Union[_federation_pb2.Preprocessing, _Mapping]] = ..., preprocessing_differs: _Optional[_Iterable[str]] = ..., protection: _Optional[_Union[_federation_pb2.Protection, _Mapping]] = ..., chat_template: _Optional[str] = ..., skipped_rounds: _Optional[_Iterable[int]] = ..., temperature: _Optional[float] = ..., privacy: _Optional[_Union[PrivacyRecord, _Mapping]] = ..., float32_bytes: _Optional[int] = ...) -> None: ...
 
 class PrivacyRecord(_message.Message):
-    __slots__ = ("sites", "leakage")
+    __slots__ = ("sites", "leakage", "initial_findings")
     SITES_FIELD_NUMBER: _ClassVar[int]
     LEAKAGE_FIELD_NUMBER: _ClassVar[int]
+    INITIAL_FINDINGS_FIELD_NUMBER: _ClassVar[int]
     sites: _containers.RepeatedCompositeFieldContainer[SiteRecord]
     leakage: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, sites: _Optional[_Iterable[_Union[SiteRecord, _Mapping]]] = ..., leakage: _Optional[_Iterable[float]] = ...) -> None: ...
+    initial_findings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, sites: _Optional[_Iterable[_Union[SiteRecord, _Mapping]]] = ..., leakage: _Optional[_Iterable[float]] = ..., initial_findings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SiteRecord(_message.Message):
-    __slots__ = ("client_id", "updates", "is_in_head", "has_withdrawn", "is_tested", "epsilon", "delta", "unit", "shares_noise", "group_by", "is_in_bases", "passes", "partial_updates")
+    __slots__ = ("client_id", "updates", "is_in_head", "has_withdrawn", "is_tested", "epsilon", "delta", "unit", "shares_noise", "group_by", "is_in_bases", "passes", "partial_updates", "clearance")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     UPDATES_FIELD_NUMBER: _ClassVar[int]
     IS_IN_HEAD_FIELD_NUMBER: _ClassVar[int]
@@ -1016,6 +1018,7 @@ class SiteRecord(_message.Message):
     IS_IN_BASES_FIELD_NUMBER: _ClassVar[int]
     PASSES_FIELD_NUMBER: _ClassVar[int]
     PARTIAL_UPDATES_FIELD_NUMBER: _ClassVar[int]
+    CLEARANCE_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     updates: int
     is_in_head: bool
@@ -1029,4 +1032,5 @@ class SiteRecord(_message.Message):
     is_in_bases: bool
     passes: float
     partial_updates: int
-    def __init__(self, client_id: _Optional[str] = ..., updates: _Optional[int] = ..., is_in_head: bool = ..., has_withdrawn: bool = ..., is_tested: bool = ..., epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., unit: _Optional[str] = ..., shares_noise: bool = ..., group_by: _Optional[str] = ..., is_in_bases: bool = ..., passes: _Optional[float] = ..., partial_updates: _Optional[int] = ...) -> None: ...
+    clearance: str
+    def __init__(self, client_id: _Optional[str] = ..., updates: _Optional[int] = ..., is_in_head: bool = ..., has_withdrawn: bool = ..., is_tested: bool = ..., epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., unit: _Optional[str] = ..., shares_noise: bool = ..., group_by: _Optional[str] = ..., is_in_bases: bool = ..., passes: _Optional[float] = ..., partial_updates: _Optional[int] = ..., clearance: _Optional[str] = ...) -> None: ...

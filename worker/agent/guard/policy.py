@@ -70,6 +70,7 @@ def stricter(one: SitePolicy, other: SitePolicy) -> SitePolicy:
         may_send_own_results=_if_both(one.may_send_own_results, other.may_send_own_results),
         may_send_preprocessing=_if_both(one.may_send_preprocessing, other.may_send_preprocessing),
         may_send_retention=_if_both(one.may_send_retention, other.may_send_retention),
+        may_send_clearance=_if_both(one.may_send_clearance, other.may_send_clearance),
         min_cell_size=max(one.min_cell_size, other.min_cell_size),
         min_class_records=max(one.min_class_records, other.min_class_records),
         require_offline=one.require_offline or other.require_offline,

@@ -39,6 +39,7 @@ from raflora.worker.trainer_protocol import Loaded
 
 SENDS_PREPROCESSING = "; preprocessing settings"  # marks a join in the egress log, so it must not change
 SENDS_RETENTION = "; offers retention counts"  # likewise
+SENDS_CLEARANCE = "; offers its clearance"  # likewise
 _SENDS_PROMPT_PARTS = ", prompt_parts "  # likewise, among the preprocessing settings
 
 log = structlog.get_logger()
@@ -162,6 +163,19 @@ def offers_retention(config: WorkerConfig, handshake: HandshakeResult) -> bool:
 def sends_retention(config: WorkerConfig, handshake: HandshakeResult) -> bool:
     """Return whether a join offers the retention. Reads the egress log."""
     return offers_retention(config, handshake) and not _extends_terms(config, SENDS_RETENTION, "may_send_retention")
+
+
+def offers_clearance(config: WorkerConfig) -> bool:
+    """Return whether the settings allow sending the site's word on the result, which no privacy budget covers."""
+    policy = config.policy
+    is_usual = policy.may_send_metrics and policy.privacy is None
+    is_allowed = is_usual if policy.may_send_clearance is None else policy.may_send_clearance
+    return is_allowed and not (config.trainer.script or config.evaluator)
+
+
+def sends_clearance(config: WorkerConfig) -> bool:
+    """Return whether a join offers the clearance. Reads the egress log."""
+    return offers_clearance(config) and not _extends_terms(config, SENDS_CLEARANCE, "may_send_clearance")
 
 
 def limits_of(policy: SitePolicy) -> CountLimits:

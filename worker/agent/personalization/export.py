@@ -60,6 +60,7 @@ class ExportContents:
     round: int | None = None  # of the global adapter; None: the one that personalization starts from
     last_round: int | None = None  # of the federation, if the site's history may lack it
     prompting: Prompting | None = None
+    adapter_digest: str = ""  # of the global adapter that it is or is made from
 
     @classmethod
     def read(cls, located: Evaluate, kept: Kept, sentence: str, loaded: Loaded, config: WorkerConfig) -> Self:
@@ -111,7 +112,7 @@ def _record(made: ExportContents, past: TrainingHistory) -> ModelRecord:
         modules=tuple(sorted(made.adapter.modules)),
         modules_to_save=order.modules_to_save,
         manifest_digest=federation.manifest_digest,
-        adapter_digest="",
+        adapter_digest=made.adapter_digest,
         method=_method(made, past),
         site_adapter=made.kept.value,
         round=past.start_round if made.round is None else made.round,
@@ -124,6 +125,7 @@ def _record(made: ExportContents, past: TrainingHistory) -> ModelRecord:
         chat_template=prompting.chat_template or order.chat_template,
         answer_ends=prompting.answer_ends,
         tokenizer_digest=prompting.tokenizer_digest,
+        accepted_risks=() if made.kept is Kept.ALONE else past.federation.findings,
     )
 
 

@@ -50,6 +50,7 @@ class Federation:
     global_rank: int
     starts_script: bool = False  # whether the worker started the custom script, and so can start it again
     is_warm: bool = False  # the federation started from a trained adapter
+    findings: tuple[str, ...] = ()  # on that adapter
 
 
 @dataclass(frozen=True)

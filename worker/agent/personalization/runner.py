@@ -8,7 +8,7 @@ from pathlib import Path
 from raflora.common.lora.codec import encode
 from raflora.common.lora.target_range import in_standard_units
 from raflora.common.system.durable import write_durably
-from raflora.worker.adapter_files.peft_format import read_peft_folder
+from raflora.worker.adapter_files.peft_format import CONFIG_FILE, WEIGHTS_FILE, read_peft_folder
 from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.export import HOME, OFFERED, ExportContents, write_personalized
 from raflora.worker.agent.personalization.gain import Gain
@@ -17,6 +17,7 @@ from raflora.worker.agent.personalization.progress import ProgressReporter
 from raflora.worker.agent.personalization.resumable_run import DTYPE
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import Personalization
+from raflora.worker.agent.personalization.site_model import global_copy
 from raflora.worker.trainer_protocol import Evaluate, Evaluated, ModelOrder
 
 MAX_SCORED_RECORDS = 200  # of each part; four models answer the test records
@@ -71,7 +72,14 @@ class Runner:
         contents = ExportContents.read(located, gain.kept, gain.sentence, context.loaded, context.config)
         if context.past.has_local_pass and gain.kept is not Kept.TOGETHER:
             contents = replace(contents, adapter=strongest_first(contents.adapter))
-        write_personalized(folder, replace(contents, personalization=gain.personalization), context.past)
+        copy = global_copy(context.config.state_dir) if gain.kept is not Kept.ALONE else None
+        copy = copy if copy and copy.record.round == context.past.start_round else None
+        digest = copy.record.adapter_digest if copy else ""
+        contents = replace(contents, personalization=gain.personalization, adapter_digest=digest)
+        write_personalized(folder, contents, context.past)
+        if copy and gain.kept is Kept.TOGETHER and copy.record.rank == contents.adapter.rank:
+            for name in (WEIGHTS_FILE, CONFIG_FILE):  # the tested weights, of which the trainer has a rounded form
+                write_durably(folder / name, (copy.folder / name).read_bytes())
 
 
 def stored_for_trainer(folder: Path, order: ModelOrder, file: Path) -> Evaluate:

@@ -85,6 +85,7 @@ class PersonalizationScheduler:
             global_rank=terms.global_rank,
             starts_script=self._starts_script,
             is_warm=terms.is_warm,
+            findings=terms.initial_findings,
         )
         await asyncio.to_thread(history.begin, self._worker.config.state_dir, federation)
         if not self.is_wanted:

@@ -20,7 +20,6 @@ from raflora.common.system.durable import rename_durably, write_durably
 from raflora.worker.adapter_files.model_record import ModelRecord, record_in
 from raflora.worker.adapter_files.peft_format import CHAT_TEMPLATE_FILE
 from raflora.worker.agent.personalization.data_digest import (
-    OPT_OUTS,
     DataDigests,
     changed_data,
     changed_settings,
@@ -127,11 +126,8 @@ def changes_since(model: SiteModel, current: DataConfig | None = None) -> list[s
     return changes + changed_data(sources.digests, digests) + changed_settings(made_with.data, data)
 
 
-def predates_opt_outs(model: SiteModel, current: DataConfig | None) -> bool:
-    """Return whether an own model was made with another list of opt-outs, or a copy may hold a listed person."""
-    if model.is_own:
-        return OPT_OUTS in changes_since(model, current)
-    state_dir = model.folder.parent
+def may_hold_opt_outs(state_dir: Path, current: DataConfig | None) -> bool:
+    """Return whether the site's rounds may have trained on a person who is listed now."""
     if current is None or not current.train:
         return False
     past = read_history(state_dir)

@@ -36,10 +36,9 @@ async def measure_max_length(
     if not truncates_texts(handshake.model.task):
         return None
     quiet = config.model_copy(update={"log_level": "error"})  # loading logs the same warnings
+    request = Preview(quiet.model_dump_json(), handshake.order_for(1), is_survey=True)
     with suppress(TaskFailed):  # and reports this error
-        survey = (
-            await trainer.preview(Preview(quiet.model_dump_json(), handshake.order_for(1), is_survey=True))
-        ).survey
+        survey = (await trainer.preview(request)).survey
         if survey and (survey.lengths or config.policy.privacy):
             return choose_max_length(survey, config, handshake)
     return None

@@ -197,7 +197,10 @@ class CoordinatorClient:
         tasks = (wire.task_of(answer.task),) if answer.HasField("task") else ()
         result = wire.result_of(answer)
         best = wire.result_of(answer, "best")
-        return PollResult(tasks, answer.finished, answer.status_sentence, result, best, answer.result_warning)
+        warning = answer.result_warning
+        return PollResult(
+            tasks, answer.finished, answer.status_sentence, result, best, warning, wire.exported_in(answer)
+        )
 
     async def heartbeat(self, lease_token: int, progress: Progress) -> bool:
         """Renew a lease and return whether the work should continue."""
@@ -354,6 +357,11 @@ class CoordinatorClient:
         counts = pb.Retention(round=round_number, base=retention.base, kept=retention.kept)
         request = pb.ReportRetentionRequest(**self._me, retention=counts)
         await self._answer(self._connection.federation.ReportRetention(request, timeout=self._rpc_seconds))
+
+    async def report_clearance(self, round_number: int, clearance: str) -> None:
+        """Report whether this site clears this round's global adapter."""
+        request = pb.ReportClearanceRequest(**self._me, round=round_number, clearance=clearance)
+        await self._answer(self._connection.federation.ReportClearance(request, timeout=self._rpc_seconds))
 
     async def leave(self, timeout_seconds: float, reason: str = "") -> None:
         """Leave the federation, or report why this site is not joining."""

@@ -1,5 +1,6 @@
 """Conversions between the worker's dataclasses and the protobuf messages of federation.proto."""
 
+import re
 from collections.abc import Mapping
 from dataclasses import asdict, fields
 from functools import partial
@@ -16,6 +17,7 @@ from raflora.common.transport.chunk_message import parse_chunk
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.agent.messages import (
     Blob,
+    Exported,
     FinalAdapter,
     HandshakeResult,
     JoinDetails,
@@ -31,6 +33,8 @@ from raflora.worker.trainer_protocol import EvaluationPlan
 
 _MAX_TIME_LIMIT_SECONDS = 1e9  # a larger limit, or one that is not a number, stands for none
 download_chunk_of = partial(parse_chunk, pb.DownloadAdapterResponse)
+
+_MAX_TEMPERATURE = 1e3
 
 
 def _read[Value: (EvaluationPlan, HandshakeResult, JoinResult, MaskedMember, MaskedTask, ModelRequest, Task)](
@@ -81,7 +85,14 @@ def join_request(enrolment: JoinDetails, me: Mapping[str, str], software_version
     )
 
 
-def result_of(answer: pb.PollTaskResponse, which: Literal["result", "best"] = "result") -> FinalAdapter | None:
+def exported_in(answer: pb.PollTaskResponse) -> Exported:
+    """Return how the operator exports the result. Values that no coordinator sends are dropped."""
+    temperature = answer.temperature if 1 / _MAX_TEMPERATURE < answer.temperature < _MAX_TEMPERATURE else None
+    digest = answer.adapter_digest if re.fullmatch("[0-9a-f]{64}", answer.adapter_digest) else ""
+    return Exported(result_of(answer, "whole"), temperature, digest)
+
+
+def result_of(answer: pb.PollTaskResponse, which: Literal["result", "best", "whole"] = "result") -> FinalAdapter | None:
     """Return the last or the best adapter in a poll response, if there is one."""
     if not answer.HasField(which):
         return None
