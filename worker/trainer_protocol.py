@@ -276,6 +276,7 @@ class Preview:
     config_json: str  # as in Load
     order: ModelOrder
     is_survey: bool = False  # only make a LengthSurvey
+    suggests: bool = False  # survey the settings that the records suggest, in place of their lengths
 
 
 @dataclass(frozen=True)
@@ -351,6 +352,7 @@ class Previewed:
     survey: LengthSurvey | None = None
     prompt_format: str = ""  # of a language model, as in Preprocessing
     identifiers: tuple[str, ...] = ()  # what is replaced and what is kept, in lines that hold no value
+    suggested: Mapping[str, bool | str] = field(default_factory=dict)  # keys of [data]
 
 
 @dataclass(frozen=True)

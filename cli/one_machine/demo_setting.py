@@ -176,6 +176,7 @@ device = "cpu"
 offline = true
 
 [data]
+group_by = "none" # each image stands alone
 train = {_quoted(setting.train_data(site).absolute())}
 test = {_quoted(setting.test_data.absolute())}
 """

@@ -16,12 +16,14 @@ from structlog.testing import capture_logs
 
 from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
+from raflora.cli.results.origin import read_origin
 from raflora.cli.support.roles import settings_of
 from raflora.common.system.digests import digest_of_file
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
+from raflora.worker.site_state.egress import read_entries
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 NUMBERS = [{"prompt": "number of Adler", "response": "4821"}, {"prompt": "number of Baum", "response": "9057"}]
@@ -87,7 +89,7 @@ async def test_a_site_that_sets_nothing_trains_no_number_and_clears_the_global_a
     await run("init", "next", "--from-adapter", "shared")
     assert digest_of_file(Path("operator/adapter_model.safetensors")) == digest, "although the site trains rank 2"
     assert "one word on the global adapter" in " ".join(consent.split())
-    assert json.loads(Path("a/egress.jsonl").read_text().splitlines()[-1])["words"] == "cleared"
+    assert [each["words"] for each in read_entries(Path("a"))[0] if each["kind"] == "clearance"] == ["cleared"]
     await run("init", "cleared", "--from-adapter", "operator")
     await run("export", "cut", "--from", "a", "--rank=4")
     assert "have passed no test" in await run("init", "untested", "--from-adapter", "cut", code=1)
@@ -116,7 +118,8 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     assert "one site's copy of the federation's global adapter" in Path("after-run/README.md").read_text()
     assert re.search(refusal, await run("export", "copy", "--from", "after-run", code=1))
     await run("export", "cut", "--from", "after-run", "--rank=4", ACCEPT)
-    assert "they are made from, failed a leakage test" in await run("export", "copy", "--from", "cut", code=1)
+    assert "it is made from the weights with" in await run("export", "copy", "--from", "cut", code=1)
+    assert read_origin(Path("cut")).accepted_risks == ("leakage",)
     assert not any(b"gives away" in file.read_bytes() for file in Path("after-run").iterdir())
 
     report = await run("audit", "a", code=1)

@@ -83,7 +83,7 @@ def test_the_result_can_be_saved_at_any_rank_and_lora_alpha(tmp_path: Path) -> N
     merged = raflora.merge(adapters, method="flexlora", rank=8)
     for rank, alpha, use_rslora in ((8, None, False), (3, None, False), (3, 16, False), (1, 5, True)):
         cut = merged.at_rank(rank, lora_alpha=alpha, use_rslora=use_rslora)
-        cut.save(tmp_path / "cut")
+        cut.save(tmp_path / "cut", overwrite=True)
         assert cut.rank == rank
         np.testing.assert_allclose(update_in(tmp_path / "cut"), truncated(average, rank), atol=1e-4)
     raflora.merge(adapters, method="flexlora", rank=3).save(tmp_path / "three")

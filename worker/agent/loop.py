@@ -299,8 +299,7 @@ class Agent:
         details = JoinDetails(handshake.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data, used)
         has_retention = await asyncio.to_thread(sends_retention, config, handshake)
         marks = HEAD_STATISTICS.mark * (layer is not None) + offer.marks + SENDS_RETENTION * has_retention
-        marks += SENDS_CLEARANCE * (has_clearance := await asyncio.to_thread(sends_clearance, config))
-        marks += mark_of(handshake)
+        marks += SENDS_CLEARANCE * (clears := await asyncio.to_thread(sends_clearance, config)) + mark_of(handshake)
         joined = await notices.send_join(self._context, details, _join_entry(details, marks, counts))
         await self._refuse_unless(lambda: validation.check_join_result(joined))
         await self._refuse_unless(lambda: policy.check_manifest(config.policy, joined.manifest_digest))
@@ -327,7 +326,7 @@ class Agent:
             has_noised_sums=is_private,
             noised_counts=(counts.train, counts.test) if counts else None,
             sends_retention=has_retention,
-            sends_clearance=has_clearance,
+            sends_clearance=clears,
             initial_findings=joined.initial_findings,
             is_warm=bool(handshake.initial_adapter_digest),
             freezes_token_layers=policy.freezes_token_layers(config.policy, handshake),

@@ -15,7 +15,7 @@ _GROUPS = {"group_column", "group_by"}  # either one settles both
 
 def write_choices(state_dir: Path, chosen: Mapping[str, Any]) -> None:
     """Store these keys of `[data]` in place of any earlier ones."""
-    write_durably(state_dir / FILE, json.dumps(chosen, indent=1).encode(), mode=0o600)
+    write_durably(state_dir / FILE, json.dumps(chosen, indent=1, default=str).encode(), mode=0o600)
 
 
 def with_choices(config: WorkerConfig) -> WorkerConfig:

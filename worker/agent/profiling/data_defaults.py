@@ -5,6 +5,7 @@ They are made at each start until the site has sent a result, and then stay.
 
 import asyncio
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import structlog
@@ -14,12 +15,12 @@ from raflora.worker.agent.guard.agreed_protection import CONSENT_FILE
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.agent.privacy.shared_ledger import worker_with_same_data
 from raflora.worker.agent.profiling.max_length import measure_max_length
+from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import WorkerConfig
-from raflora.worker.readers.rows import DataError
 from raflora.worker.site_state.chosen_settings import with_choices, without_choices, write_choices
 from raflora.worker.site_state.egress import has_sent_results
-from raflora.worker.site_state.split_rule import read_rule
+from raflora.worker.trainer_protocol import Preview
 
 log = structlog.get_logger()
 
@@ -34,46 +35,31 @@ async def with_data_defaults(config: WorkerConfig, handshake: HandshakeResult) -
     """Choose and store what the settings leave open, and return them with it. Loading reports any bad data."""
     config = without_choices(config)
     given = config.data.model_fields_set
-    chosen = await asyncio.to_thread(_from_records, config, handshake)
-    if (other := worker_with_same_data(config)) and other.opt_out:
-        chosen["opt_out"] = other.opt_out
-    if handshake.model.task == IMAGE_TEXT:
-        chosen["max_length"] = IMAGE_TEXT_TOKENS
-    chosen = {key: value for key, value in chosen.items() if key not in given}
-    if "max_length" not in given:
-        trainer = TrainerProcess(config.policy.max_task_seconds)
-        surveyed = config.model_copy(update={"data": config.data.model_copy(update={"documents": True})})
-        try:
-            found = await measure_max_length(surveyed if chosen.get("documents") else config, handshake, trainer)
-        finally:
-            await trainer.stop()
-        chosen |= {"max_length": found[0]} if found else {}
+    trainer = TrainerProcess(config.policy.max_task_seconds)
+    try:
+        chosen = await _suggested(config, handshake, trainer)
+        chosen = {key: value for key, value in chosen.items() if key not in given}
+        surveyed = config.model_copy(update={"data": config.data.model_copy(update=chosen)})
+        if "max_length" not in given and (found := await measure_max_length(surveyed, handshake, trainer)):
+            chosen["max_length"] = found[0]
+    finally:
+        await trainer.stop()
     if chosen:
         log.info("chosen, because the settings leave it open", **{f"data.{key}": each for key, each in chosen.items()})
     await asyncio.to_thread(write_choices, config.state_dir, chosen)
     return with_choices(config)
 
 
-def _from_records(config: WorkerConfig, handshake: HandshakeResult) -> dict[str, Any]:
-    # Only a first start pays for importing the readers.
-    from raflora.worker.data.columns.checks import Table, known_records, mapped_table  # noqa: PLC0415
-    from raflora.worker.data.groups import likely_grouping  # noqa: PLC0415
-    from raflora.worker.data.loading import columns_of, sources_of  # noqa: PLC0415
-    from raflora.worker.data.records.conversations import TEXT  # noqa: PLC0415
-    from raflora.worker.data.source import Layout  # noqa: PLC0415
-    from raflora.worker.readers.spool import spooled  # noqa: PLC0415
-
+async def _suggested(config: WorkerConfig, handshake: HandshakeResult, trainer: TrainerProcess) -> dict[str, Any]:
+    """Return what follows from the task, from another worker on the same data, and from the records."""
     data = config.data
     task = handshake.model.task
-    chosen: dict[str, Any] = {}
-    with suppress(DataError):
-        source, _ = sources_of(data, task, read_rule(config.state_dir))
-        if source is None or source.layout is Layout.HUB:
-            return chosen
-        rows = spooled(source.rows(columns_of(data)), config.state_dir)
-        table = mapped_table(Table(task, handshake.model.labels, rows, data))
-        if task == CAUSAL_LM and table.format == TEXT:
-            chosen["documents"] = True
-        if grouping := likely_grouping(known_records(table)[0], data, has_classes=table.has_classes):
-            chosen[grouping.key] = grouping.value
-    return chosen
+    found: dict[str, Any] = {"max_length": IMAGE_TEXT_TOKENS} if task == IMAGE_TEXT else {}
+    if (other := worker_with_same_data(config)) and other.opt_out:
+        found["opt_out"] = Path(other.opt_out)
+    if not (data.group_column or data.group_by) or (task == CAUSAL_LM and data.documents is None):
+        quiet = config.model_copy(update={"log_level": "error"})
+        request = Preview(quiet.model_dump_json(), handshake.order_for(1), is_survey=True, suggests=True)
+        with suppress(TaskFailed):
+            found |= (await trainer.preview(request)).suggested
+    return found

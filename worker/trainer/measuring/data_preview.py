@@ -12,6 +12,7 @@ from raflora.worker.config import MAX_LENGTH, WorkerConfig
 from raflora.worker.data.loading import Reading, columns_of, sources_of
 from raflora.worker.data.progress import progress_log, with_progress
 from raflora.worker.data.site_records import history_of
+from raflora.worker.data.suggested import suggested_settings
 from raflora.worker.readers.rows import DataError
 from raflora.worker.site_state.split_rule import PENDING_FOLDER, PREPARED_FOLDER, read_rule
 from raflora.worker.trainer.data_loading import site_examples
@@ -34,6 +35,8 @@ _SAMPLED_DOCUMENTS = 100
 def answer_preview(config: WorkerConfig, request: Preview) -> Previewed:
     """Return the survey or the summary that joining asks for, and show the progress."""
     progress_log.setLevel("INFO")
+    if request.suggests:
+        return Previewed(DataSummary(), suggested=suggested_settings(config, request.order.task, request.order.labels))
     if request.is_survey:
         return Previewed(DataSummary(), survey=survey_lengths(config, request.order))
     return preview_site(config, request.order, PENDING_FOLDER)
