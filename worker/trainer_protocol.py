@@ -353,6 +353,7 @@ class Previewed:
     prompt_format: str = ""  # of a language model, as in Preprocessing
     identifiers: tuple[str, ...] = ()  # what is replaced and what is kept, in lines that hold no value
     suggested: Mapping[str, bool | str] = field(default_factory=dict)  # keys of [data]
+    teaches: str = ""  # whether a language model learns a task or facts, in words
 
 
 @dataclass(frozen=True)
