@@ -4,20 +4,25 @@ from collections.abc import Iterable
 from datetime import date, time
 from functools import reduce
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, Literal
 
 import tomlkit
+from cyclopts import Parameter
 
 from raflora.cli.support.roles import settings_of
 from raflora.cli.support.site_settings import flattened
 from raflora.common.errors import ConfigError
-from raflora.common.settings import parse_value
+from raflora.common.settings import parse_setting
 from raflora.common.system.durable import write_durably
 from raflora.worker.config import WorkerConfig
 
 _HEADING = "Worker settings for one site. Run `raflora config worker --all` to list all settings."
 
 type Settings = dict[str, Any]  # by key, such as "data.train"
+Teaches = Annotated[
+    Literal["task", "facts"] | None,
+    Parameter(help="With --data: whether a language model learns a task, or facts by heart. Default: by the records."),
+]
 
 
 def worker_config(settings: Settings) -> WorkerConfig:
@@ -48,7 +53,7 @@ def parse_overrides(overrides: Iterable[str]) -> Settings:
         key, equals, text = override.partition("=")
         if not equals:
             raise ConfigError(f"--set {override}: expected KEY=VALUE, for example --set data.text_column=note")
-        value = parse_value(text)
+        value = parse_setting(key, text)
         # A file may be named 2026-01-31, and no setting is a date.
         found |= flattened({key.strip(): str(value) if isinstance(value, date | time) else value})
     return found
