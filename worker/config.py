@@ -160,8 +160,8 @@ class DataConfig(Section):
     personal_values: Path | None = None
     """A text file or a table with identifiers to replace wherever they occur, such as your patients' names."""
     identifier_classifiers: tuple[str, ...] = (DEFAULT_CLASSIFIER,)
-    """Token classifiers, as folders or Hub IDs, that search all records. If this is not set, the default one runs only
-    where the patterns find a person. Empty: only the patterns and lists search, which miss rare names."""
+    """Token classifiers, as folders or Hub IDs, that search all records. The default alone runs only if the
+    patterns find a person. Empty: only the patterns and lists search, which miss rare names."""
     identifier_locale: str = "en_US"
     """The language and country of the invented names, such as de_DE."""
     subset: str | None = None
