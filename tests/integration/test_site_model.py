@@ -27,6 +27,7 @@ from raflora.cli.support.roles import settings_of
 from raflora.cli.support.site_settings import settings_for
 from raflora.common.settings_paths import located_in_state
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.worker.agent.personalization.data_digest import digests_of
 from raflora.worker.agent.personalization.on_demand import personalize_again
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
@@ -75,7 +76,7 @@ def files_of(folder):
 async def join(name):
     token, _ = await asyncio.to_thread(run, "site", "add", name, "--folder", "fed")
     joining = JoinOptions(token.strip(), Path("train.jsonl"), "models/base", rank=8, yes=True)
-    own = "compared_prompts=0", "data.test=test.jsonl", "policy.max_new_tokens=8"
+    own = "compared_prompts=0", "data.test=test.jsonl", "policy.max_new_tokens=8", "home=afterwards"
     await work(settings_of(WorkerConfig, await ensure_settings(joining, own)))
 
 
@@ -234,8 +235,10 @@ def test_a_model_from_before_an_opt_out_is_not_exported():
     for source in ("site/a", "site/a/home", "site/a/adapter"):
         assert "the list of opt-outs has changed" in run("export", "out", "--from", source, code=1)[1]
     run("export", "out", "--from", "site/a", "--accept=withdrawn")
-    run("personalize", "site/a", "--again")
-    assert "may hold a person who is now listed" in run("export", "new", "--from", "site/a", code=1)[1]
+    sources = json.loads(Path("site/a/home/sources.json").read_text())
+    sources["digests"]["train"] = digests_of(settings_for(Path("site/a")).config.data).train  # as after --again
+    Path("site/a/home/sources.json").write_text(json.dumps(sources))
+    assert "home may hold a person who is now listed" in run("export", "new", "--from", "site/a", code=1)[1]
     shutil.rmtree("site/a/home")
     assert "site/a/adapter may hold a person" in run("export", "copy", "--from", "site/a", code=1)[1].replace(
         f"{Path.cwd()}/", ""

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
 from raflora.worker.agent.personalization.history import Federation, begin
-from raflora.worker.agent.personalization.site_model import SiteModel, predates_opt_outs
+from raflora.worker.agent.personalization.site_model import may_hold_opt_outs
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.loading import PreparedExamples, load_data
 from raflora.worker.data.site_records import history_of, open_records
@@ -321,23 +321,23 @@ def train_round(site, number, **options):
 
 
 def test_the_global_copy_predates_an_opt_out_only_if_a_listed_person_was_trained(site):
-    copy, listed = SiteModel(site / "state/adapter", None, None), site / "list.txt"
+    listed = site / "list.txt"
     options = {"group_column": "patient_id", "opt_out": listed}
     listed.write_text("1\n2\n")
     data, trained = train_round(site, 1, **options)
     listed.write_text("patient_id\n2\n9999\n1\n")
-    assert not predates_opt_outs(copy, data)
+    assert not may_hold_opt_outs(site / "state", data)
     listed.write_text(f"1\n2\n00{trained[0]}\n")
-    assert predates_opt_outs(copy, data)
+    assert may_hold_opt_outs(site / "state", data)
     train_round(site, 3, **options)
-    assert predates_opt_outs(copy, data)
+    assert may_hold_opt_outs(site / "state", data)
 
 
 def test_an_opt_out_counts_if_earlier_rounds_knew_no_persons(site):
     _, trained = train_round(site, 1, group_by="none")
     (site / "list.txt").write_text(f"{trained[0]}\n")
     data, _ = train_round(site, 2, group_column="patient_id", opt_out=site / "list.txt")
-    assert predates_opt_outs(SiteModel(site / "state/adapter", None, None), data)
+    assert may_hold_opt_outs(site / "state", data)
 
 
 def test_a_failed_first_start_is_no_join(site):

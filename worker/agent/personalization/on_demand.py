@@ -105,7 +105,7 @@ async def request_personalization(
     has_new_opt_outs = gain is not None and has_other_opt_outs(gain.train_digest, digests.train)
     cached = gain and (gain if data is None else gain_for_data(gain, data, known.spared, digests))
     is_running = is_held(state_dir)
-    is_complete = cached and not lacks_baseline(cached, settings, is_asked=True)
+    is_complete = cached and not lacks_baseline(cached, settings)
     if gain and not has_new_opt_outs and (changes or is_complete):
         return cached or gain
     _check_can_personalize(state_dir, known)

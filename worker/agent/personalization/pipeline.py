@@ -54,7 +54,7 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
     """Personalize this global adapter and write `state_dir/home`. Raises TaskFailed, TrainerDied and similar errors.
 
     A model from the same global adapter stays, unless the opt-outs have changed or it had too little time. Other test
-    records only score it.
+    records, or a later request for the comparison, only score it.
     """
     state_dir = bench.config.state_dir
     await asyncio.to_thread(settle_replacement, state_dir)
@@ -67,8 +67,10 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
         log.warning("this site's model is kept", changed=changes, to_make_a_new_one=command)
         return known
     if cached := gain_for_data(known, bench.config.data, bench.past.spared, bench.digests):
-        is_incomplete = lacks_baseline(cached, bench.config, is_asked=bench.compares)
-        return await make_model(bench, handed) if is_incomplete else cached
+        if _has_more_time(cached, bench.config):
+            return await make_model(bench, handed)
+        if not (cached.is_deferred and bench.compares):
+            return cached
     return known if _is_only_comparison(known, bench) else await _score_model(bench, handed, known)
 
 
@@ -112,7 +114,8 @@ async def _score_model(context: PersonalizationContext, start: Evaluate, known: 
     file = context.work / _KEPT
     try:
         located = await asyncio.to_thread(stored_for_trainer, folder, context.past.federation.load.order, file)
-        gain = await _compare_candidates(context, start, KeptModel(known.kept, known.personalization, located))
+        model = KeptModel(known.kept, known.personalization, located, is_compared=not known.is_deferred)
+        gain = await _compare_candidates(context, start, model)
     finally:
         file.unlink(missing_ok=True)
     gain = replace(gain, max_seconds=known.max_seconds, retention=known.retention)
@@ -149,10 +152,13 @@ def _is_only_comparison(gain: Gain, context: PersonalizationContext) -> bool:
     return has_small_holdout and gain.num_records > 0 and gain.train_digest == context.digests.train
 
 
-def lacks_baseline(gain: Gain, config: WorkerConfig, *, is_asked: bool) -> bool:
-    """Return whether this result has no baseline yet, and either the user asks for it or a time limit has grown."""
-    has_more_time = 0 < gain.max_seconds < (config.max_personalization_seconds or inf)
-    return not gain.num_records and (has_more_time or (gain.is_deferred and is_asked))
+def lacks_baseline(gain: Gain, config: WorkerConfig) -> bool:
+    """Return whether a request would add the baseline to this result."""
+    return gain.is_deferred or _has_more_time(gain, config)
+
+
+def _has_more_time(gain: Gain, config: WorkerConfig) -> bool:
+    return not gain.num_records and 0 < gain.max_seconds < (config.max_personalization_seconds or inf)
 
 
 def gain_for_data(gain: Gain, data: DataConfig, spared: str | None, digests: DataDigests | None = None) -> Gain | None:

@@ -31,6 +31,7 @@ class KeptModel:
     kept: Kept
     personalization: Personalization
     located: Evaluate
+    is_compared: bool  # with the local-only baseline, on any records
 
 
 @dataclass(frozen=True)

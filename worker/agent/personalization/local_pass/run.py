@@ -108,7 +108,7 @@ class LocalPass:
         facts = await self._context.evaluate(CheckFacts(self._located[choice.kept], "Your model"))
         gain = replace(report.with_knowledge(gain, Knowledge.of(facts.sums)), is_deferred=is_deferred)
         await self._runner.offer(self._located, gain)
-        if self._model:
+        if self._model and self._model.is_compared:
             return gain
         await self._runner.export(self._located[choice.kept], gain)
         shown = {title: self._located[name] for name, title in TITLES.items() if name in self._located.keys() - {BASE}}
