@@ -3,7 +3,7 @@
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 from raflora.common.errors import InvalidRequest, UnknownBlob
 from raflora.common.lora.codec import Layout
@@ -114,7 +114,8 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         state = state if found.round else without_late_statistics(state)
         manifest = self._service.context.known_manifest
         used, differs = trained_preprocessing(state, prefers_chat=manifest.model.prefer_chat)
-        inherited = {"initial_findings": self._service.config.adapter.initial_findings}
+        inherited = self._service.config.adapter.initial_findings
+        privacy = replace(record_with_passes(state, manifest, found.round), initial_findings=inherited)
         return pb.AdapterHeader(
             digest=found.reference.digest,
             size_bytes=found.reference.size_bytes,
@@ -131,7 +132,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
             preprocessing=None if used is None else federation_pb2.Preprocessing(**asdict(used)),
             preprocessing_differs=differs,
             protection=federation_pb2.Protection(**asdict(protection_of(manifest, state, found.round))),
-            privacy=pb.PrivacyRecord(**asdict(record_with_passes(state, manifest, found.round)) | inherited),
+            privacy=pb.PrivacyRecord(**asdict(privacy)),
             chat_template=manifest.warm_start.chat_template if manifest.warm_start else "",
             temperature=temperature_of(manifest, state, found.round),
             skipped_rounds=sorted(set(range(1, found.round)) - state.lineage_of(found.round)),
