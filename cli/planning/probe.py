@@ -97,7 +97,8 @@ async def probe(
         )
         validation.check_handshake(handshake)
         policy.check_handshake(settings.policy, handshake)
-        if has_choices_to_make(settings):  # the steps must have the length that the worker will train
+        # The steps must have the length that the worker will train.
+        if "max_length" not in settings.data.model_fields_set and has_choices_to_make(settings):
             settings = await with_data_defaults(settings, handshake)
         found = await measure_machine(settings, asked, handshake, measuring)
     if format == "json":

@@ -254,7 +254,7 @@ async def test_a_warm_start_of_recipe_5_is_personalized_and_audited(tmp_path, mo
     _, _, cold = await federate(capsys, ("--recipe", "5"), {"a": ()}, records=96)
     (tmp_path / "warm").mkdir()
     monkeypatch.chdir(tmp_path / "warm")
-    flags = ("--recipe", "5", "--from-adapter", str(tmp_path / "adapter"))
+    flags = ("--recipe", "5", "--from-adapter", str(tmp_path / "adapter"), "--accept=untested")
     sites = {"a": (unseen, 'home="auto"')}
     _, _, warm = await federate(capsys, flags, sites, records=96)
     assert warm[0]["train_loss"] < cold[0]["train_loss"]

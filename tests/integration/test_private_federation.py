@@ -92,7 +92,8 @@ async def test_one_flag_gives_a_private_model_with_a_score(task, tmp_path, monke
     report = json.loads(await run(capsys, "privacy", "--config", "a.toml", "--format", "json"))
     assert (report["unit"], report["delta"]) == ("person", 1e-5)
     assert 7.9 < report["spent"] <= 8
-    await run(capsys, "init", "next", "--from-adapter", "adapter", "--model", "model")
+    untested = ["--accept=untested"] * TASKS[task].writes_text  # no budget covers a site's clearance
+    await run(capsys, "init", "next", "--from-adapter", "adapter", "--model", "model", *untested)
     assert settings_of(CoordinatorConfig, Path("next/federation.toml")).aggregation.epsilon == 8
 
 

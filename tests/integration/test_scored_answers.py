@@ -122,7 +122,7 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
 
     # A warm start's starting point is its adapter.
     once = ("rounds.num_rounds=1", "evaluation.metric=none", "evaluation.scored_answers=60")
-    warm = await founded(run, ("--from-adapter", "last"), *once, *ALONE, folder="warm")
+    warm = await founded(run, ("--from-adapter", "last", "--accept=untested"), *once, *ALONE, folder="warm")
     async with serving(warm):
         await work(await joined(run, "c", folder="warm", last_answer='{"a": 1}'))
         scores = (await summary(run, "warm"))["answer_scores"]
