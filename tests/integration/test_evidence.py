@@ -19,6 +19,7 @@ from masking_sites import stored
 from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
 from raflora.cli.results.origin import read_origin
+from raflora.cli.results.privacy_section import withdrawn_inside
 from raflora.cli.support.roles import settings_of
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.agent.guard.policy import PolicyRefused
@@ -179,7 +180,9 @@ async def site_a_withdraws(run, config, sites, *, is_secure):
         assert not working.done()
     await run("resume", *OPERATOR)
     await working
-    assert "warning: holds data" not in await run("export", "without-a", LAST, "--with-client-names", *OPERATOR)
+    exported = "export", "without-a", LAST, "--with-client-names", "--accept=withdrawn"  # b has trained on an opt-out
+    assert "warning: holds data" not in await run(*exported, *OPERATOR)
+    assert not withdrawn_inside(read_origin(Path("without-a")))
     a, b, *_ = read_origin(Path("without-a")).privacy.sites
     assert (a.has_withdrawn, a.updates, a.is_in_head, b.updates, b.is_in_head) == (True, 0, False, 2, not is_secure)
     assert "persons who opted out: 2, with 4 records; listed but not found: 0" in await run("verify", "b", *OPERATOR)
