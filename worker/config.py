@@ -135,11 +135,11 @@ class DataConfig(Section):
     Unset: none."""
     group_column: str | None = None
     """Column with a group id (a patient, a speaker) for a grouped train/test split: all records of a group end up
-    in the same split, and a privacy budget protects the group as a whole. Joining sets it if a column has a usual
-    name. Like any column, it may be a nested key, such as `metadata.patient_id`. Unset: no grouping by column."""
+    in the same split, and a privacy budget protects the group as a whole. Like any column, it may be a nested
+    key, such as `metadata.patient_id`. Unset: a column with a usual name, chosen at the site's first start."""
     group_by: Literal["path", "dicom", "none"] | None = None
     """Groups of images, recordings or documents without a `group_column`. `path`: the patient that the path names.
-    `dicom`: the header's PatientID. `none`: joining looks for no groups, and no warning suggests any. Unset: none."""
+    `dicom`: the header's PatientID. `none`: no groups are looked for or suggested. Unset: chosen at the first start."""
     groups_are_persons: bool | None = None
     """Whether each group is one person, so that consent texts and reports may say "per person". Unset: true for DICOM
     headers and for a column whose name says so, such as `patient_id`, but not for a visit, a slide or a path."""
@@ -160,8 +160,8 @@ class DataConfig(Section):
     personal_values: Path | None = None
     """A text file or a table with identifiers to replace wherever they occur, such as your patients' names."""
     identifier_classifiers: tuple[str, ...] = (DEFAULT_CLASSIFIER,)
-    """Token classifiers, as folders or Hub IDs, that search each file in which the patterns find a person. Empty: only
-    the patterns and lists search, which miss rare names."""
+    """Token classifiers, as folders or Hub IDs, that search all records. The default alone runs only if the
+    patterns find a person. Empty: only the patterns and lists search, which miss rare names."""
     identifier_locale: str = "en_US"
     """The language and country of the invented names, such as de_DE."""
     subset: str | None = None
@@ -277,8 +277,8 @@ class DataConfig(Section):
     """Column with the correct answer, for multiple-choice evaluation: its index, letter (A, B, ...) or text."""
     documents: bool | None = None
     """Read plain text as documents: a text longer than `max_length` becomes several examples, and a .txt or .md file
-    is one record. Otherwise a text is truncated, and each line of a file is a record. Joining sets it for plain text.
-    Unset: true only for folders of .txt and .md files, unless the site has already read them by line."""
+    is one record. Otherwise a text is truncated, and each line of a file is a record. Unset: a new site chooses
+    true for plain text. At any other, it is true only for folders of .txt and .md files that were not read by line."""
     packing: bool = False
     """Use sequence packing for language models: put several examples into one sequence of up to `max_length` tokens."""
     batch_by_length: bool = False
@@ -286,8 +286,8 @@ class DataConfig(Section):
     optimizer step keeps its examples, and thus its gradient. Joining sets it."""
     max_length: int = Field(default=256, ge=8, le=MAX_LENGTH)
     """Maximum sequence length in tokens. Longer texts are truncated, and an example that would lose its entire
-    response is dropped. Joining chooses it from the records, the model and the device's memory. For
-    image-text-to-text, it includes the image tokens, and joining sets it to 2048."""
+    response is dropped. Unless it is set, the site's first start chooses it from the records, the model and the
+    device's memory. For image-text-to-text, it includes the image tokens, and that choice is 2048."""
     max_examples: int | None = Field(default=None, ge=1)
     """Maximum number of records to use from each of `train` and `test`; larger data is subsampled. Unset: all."""
 
@@ -364,10 +364,10 @@ class WorkerConfig(Section):
     """Train without noise, although the federation proposes a privacy budget or this site has had one. Otherwise a
     worker without `policy.privacy` stops there. Joining with `--epsilon 0` sets it."""
     home: Literal["auto", "meanwhile", "afterwards", "off"] = "auto"
-    """Personalization: when to train this site's personalized adapter and compare it with a local-only baseline.
-    `meanwhile`: start while the device is idle between rounds. `afterwards`: after the last round. `off`: never.
-    `auto`: `meanwhile` on a single GPU, `afterwards` on a CPU or with `[launch]`, and not automatically with a custom
-    training script. A language model's local pass and baseline always follow the last round."""
+    """Personalization: when to train this site's personalized adapter. `auto`: after the last round, and not with a
+    custom training script. `afterwards`: also compare it with a local-only baseline, which takes as long as all rounds.
+    `meanwhile`: start that baseline while the device is idle between rounds, unless the model is a language model.
+    `off`: never. With `policy.may_send_gain`, `auto` is `meanwhile` on a single GPU, and otherwise `afterwards`."""
     max_personalization_seconds: float = Field(default=0.0, ge=0)
     """Limit for a language model's training after the federation, estimated from the speed of its rounds. The
     local-only baseline is left out first, and then the local pass is shortened. 0: no limit."""
@@ -398,8 +398,8 @@ class WorkerConfig(Section):
     policy: SitePolicy = SitePolicy()
     privacy_ledger: Literal["own"] | Path | None = None
     """The `privacy.json` of another worker with the same data, with which this worker shares one privacy budget for
-    good. Joining sets it if it finds one. `own`: keep a separate ledger in `state_dir`. Unset: separate, unless one
-    `raflora worker` serves several federations from the same data."""
+    good. `own`: keep a separate ledger in `state_dir`. Unset: that of any worker which this user has started on the
+    same file with a budget."""
     policy_file: Path | None = None
     """Separate site policy file with the same keys as `[policy]`, for the person responsible for the data. If both
     set a key, the stricter value applies. Unset: only `[policy]` applies."""
@@ -448,6 +448,11 @@ class WorkerConfig(Section):
         if self.evaluator and not self.rank:
             return min(self.policy.max_rank, global_rank)
         return self.rank
+
+    @property
+    def asks_for_comparison(self) -> bool:
+        """Whether the worker trains the local-only baseline without a request."""
+        return self.home in ("meanwhile", "afterwards") or bool(self.policy.may_send_gain)
 
     def personalizes_with_adamw(self, task: str) -> bool:
         """Return whether personalization needs the memory for AdamW, even after rounds with Muon."""

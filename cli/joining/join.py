@@ -21,7 +21,6 @@ from raflora.cli.joining.data_findings import (
     temporary_copy,
 )
 from raflora.cli.joining.lines import Line, for_output
-from raflora.cli.joining.max_length import record_choice, was_chosen
 from raflora.cli.joining.preview import consent_settings, review_lines
 from raflora.cli.joining.shared_noise import check_pinned_keys, is_new_consent
 from raflora.cli.joining.worker_settings import Settings, Teaches, parse_overrides, worker_config, write_settings
@@ -48,6 +47,7 @@ from raflora.worker.agent.guard.agreed_protection import check_agreed_protection
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.agent.privacy.shared_ledger import worker_with_same_data
+from raflora.worker.agent.profiling.max_length import record_choice, was_chosen
 from raflora.worker.agent.supervision.custom_script import check_script
 from raflora.worker.config import WorkerConfig
 from raflora.worker.device.hardware import has_gpu_device
@@ -176,7 +176,7 @@ async def _confirmed(
     measures = has_gpu_device() or (has_rank and not draft.trainer.script and not draft.launch.is_group)
     added |= {"rank": RANK_WITHOUT_GPU} if has_rank and not measures else {}
     settings = settings | added | settings | parse_overrides(consent_settings(effective, handshake))
-    settings = _of_other_worker(effective, handshake) | settings
+    settings = _of_other_worker(effective) | settings
     # A site that has trained on these records keeps its test split, and its worker warns about any overlap.
     may_group = is_new_data and (bool(inherited) or not has_sent_results(draft.state_dir))
     may_change = is_new_data or not has_sent_results(draft.state_dir)
@@ -193,9 +193,9 @@ async def _confirmed(
     return settings, measures and not chosen.rank and not chosen.evaluator
 
 
-def _of_other_worker(config: WorkerConfig, handshake: HandshakeResult) -> Settings:
-    """Return the ledger and the opt-outs of a worker that has the same data in another federation."""
-    if (other := worker_with_same_data(config, handshake.federation)) is None:
+def _of_other_worker(config: WorkerConfig) -> Settings:
+    """Return the ledger and the opt-outs of a worker that has the same data."""
+    if (other := worker_with_same_data(config)) is None:
         return {}
     found = {"privacy_ledger": str(other.ledger), "data.opt_out": other.opt_out}
     return {key: value for key, value in found.items() if value}
