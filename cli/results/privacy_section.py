@@ -21,7 +21,8 @@ _NEXT_STEPS = {
     "earlier round (`raflora export --round`).",
     Verdict.REVIEW: "The model repeats text that may be personal. Read it at the site. If it is, replace or remove it, "
     "and train in a new federation. If it identifies nobody, that text is harmless, but the verdict stays.",
-    Verdict.INCOMPLETE: "If records are missing, restore the data of the training, with any private folder of "
+    Verdict.INCOMPLETE: "If no classifier has read the records, name one with --classifier. "
+    "If records are missing, restore the data of the training, with any private folder of "
     "`raflora deidentify`, and run the test again. An adapter that was trained on a person who has since opted out "
     "cannot pass.",
     Verdict.TOO_SMALL: f"Ruling out membership inference takes {leakage.MIN_TEST_UNITS} or more in the test split, and "

@@ -120,7 +120,9 @@ async def test_a_small_site_is_told_what_the_adapter_gives_away_and_changed_reco
     assert sorted(one["answer"] for one in recited) == ["4821", "9057"]
 
     Path("keep.txt").write_text("4821\n9057\n")
-    assert "none was found that the adapter could give away" in await run("audit", "a", "--keep", "keep.txt")
+    assert "Verdict: not fully tested" in await run("audit", "a", "--keep", "keep.txt", code=1)
+    wider = ("--keep", "keep.txt", "--classifier", str(tiny_identifier_classifier(Path("tiny").absolute())))
+    assert "none was found that the adapter could give away" in await run("audit", "a", *wider)
     Path("a/adapter").rename("elsewhere")
     Path("a/adapter").symlink_to("../elsewhere")
     exported = await run("export", "after-keep", "--from", "a", ACCEPT)

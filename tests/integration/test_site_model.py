@@ -291,7 +291,7 @@ def test_a_changed_tokenizer_is_reported():
 
 
 def test_an_audit_tests_the_global_adapter_and_the_model_of_the_site():
-    report = run("audit", "site/a", "--format=json")[0]
+    report = run("audit", "site/a", "--format=json", code=1)[0]
     for folder, name in (("adapter", "the global adapter"), ("home", "this site's own model")):
         weights = sha256(files_of(f"site/a/{folder}")["adapter_model.safetensors"]).hexdigest()
         assert re.search(f"{name} of round [0-9]+, SHA-256 {weights}", report)
@@ -299,7 +299,7 @@ def test_an_audit_tests_the_global_adapter_and_the_model_of_the_site():
 
 def test_an_audit_tests_the_same_weights_once():
     shutil.copy("site/a/adapter/adapter_model.safetensors", "site/a/home")
-    assert run("audit", "site/a", "--format=json")[0].count("SHA-256") == 1
+    assert run("audit", "site/a", "--format=json", code=1)[0].count("SHA-256") == 1
 
 
 def test_a_moved_folder_finds_the_data_that_it_joined_with_by_a_full_path():

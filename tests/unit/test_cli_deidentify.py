@@ -236,6 +236,26 @@ def test_an_interrupted_run_leaves_no_result_and_goes_on_where_it_stopped(classi
     assert b"Zork" not in job.out.read_bytes() + (PRIVATE / "predictions").read_bytes()
 
 
+@pytest.mark.search
+def test_a_classifier_reads_only_what_its_vocabulary_has(classifier):
+    tiny = TokenClassifier("tiny", classifier, torch.device("cpu"))
+    assert (tiny.reads("Zork"), tiny.reads("王小明")) == (True, False)
+
+
+@pytest.mark.search
+def test_a_classifier_that_does_not_fit_on_its_device_goes_on_on_the_cpu(classifier):
+    def refuse(_module, _name, parameter):
+        if not refused:
+            refused.append(parameter)
+            raise torch.OutOfMemoryError
+
+    refused = []
+    on_cpu, on_other = (TokenClassifier("tiny", classifier, torch.device(name)) for name in ("cpu", "meta"))
+    expected = on_cpu.predict(["Is Zork in?"])
+    with torch.nn.modules.module.register_module_parameter_registration_hook(refuse):
+        assert on_other.predict(["Is Zork in?"]) == expected != [[]]
+
+
 def test_an_opt_out_removes_that_persons_originals_and_delete_texts_all_others(capsys):
     deidentify(write(patients()))
     Path("site").mkdir()

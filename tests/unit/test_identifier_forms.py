@@ -140,15 +140,15 @@ def test_all_dates_of_a_person_move_together(secret):
 @pytest.mark.parametrize(
     ("old", "new"),
     [
-        ("June 2-5, 2022", "July 12-15, 2022"),
-        ("June 18-25, 2022", "July 28-August 4, 2022"),
-        ("18th to 25th June 2022", "28th July to 4th August 2022"),
-        ("18.-25.06.2022", "28.07.-04.08.2022"),
-        ("November 18-25, 2022", "December 28-January 4, 2023"),
+        ("June 2-5, 2022", "July 14-17, 2022"),
+        ("June 18-25, 2022", "July 30-August 6, 2022"),
+        ("18th to 25th June 2022", "30th July to 6th August 2022"),
+        ("18.-25.06.2022", "30.07.-06.08.2022"),
+        ("November 18-25, 2022", "December 30-January 6, 2023"),
         ("June 2022", "July 2022"),
         ("06/2022", "07/2022"),
         ("2022-06", "2022-07"),
-        ("7 июня 2022", "17 июля 2022"),
+        ("7 июня 2022", "19 июля 2022"),
     ],
 )
 def test_a_range_keeps_its_length_and_a_month_moves_too(old, new):
@@ -156,8 +156,8 @@ def test_a_range_keeps_its_length_and_a_month_moves_too(old, new):
     finding = Finding(0, len(old), Kind.DATE)
     scopes = (Surrogates(b"", str(number).encode(), (), "en_US") for number in range(10_000))
     probe = Finding(0, 10, Kind.DATE)
-    by_40_days = next(each for each in scopes if edited("2022-06-01", each.edits("2022-06-01", probe)) == "2022-07-11")
-    assert edited(old, by_40_days.edits(old, finding)) == new
+    by_6_weeks = next(each for each in scopes if edited("2022-06-01", each.edits("2022-06-01", probe)) == "2022-07-13")
+    assert edited(old, by_6_weeks.edits(old, finding)) == new
 
 
 @pytest.mark.parametrize(

@@ -242,8 +242,8 @@ def test_json_inside_prose_stays_valid():
 
 
 def test_entity_spans_and_tags_move_with_the_text():
-    text = "Mr. Bartholomew Featherstonehaugh takes aspirin"
-    new = clean({"text": text, "spans": [[4, 33, "PER"], [40, 47, "DRUG"]]})
+    text = "Mr. Bartholomew bart@featherstone.org takes aspirin"
+    new = clean({"text": text, "spans": [[4, 37, "PER"], [44, 51, "DRUG"]]})
     assert [new["text"][start:end] for start, end, _ in new["spans"]] == [new["text"][4:-14], "aspirin"]
     assert len(new["text"]) != len(text)
     tokens = clean({"tokens": text.split()})["tokens"]
@@ -252,13 +252,13 @@ def test_entity_spans_and_tags_move_with_the_text():
 
 def test_the_start_of_an_answer_moves_with_its_context():
     answers = {"text": ["gout"], "answer_start": [26]}
-    new = clean({"context": "Mr. Featherstonehaugh has gout", "answers": answers})
+    new = clean({"context": "bart@featherstone.org has gout", "answers": answers})
     assert new["answers"] == {"text": ["gout"], "answer_start": [new["context"].index("gout")]} != answers
 
 
 def test_offsets_that_cannot_be_moved_are_refused():
-    with pytest.raises(DataError, match="line 1: column 'response' holds character offsets"):
-        clean({"prompt": "Mr. Lee", "response": '[{"start": 4, "end": 7, "label": "PER"}]'})
+    with pytest.raises(DataError, match="line 1: column 'found' holds character offsets"):
+        clean({"sentence": "Mr. Lee", "found": '[{"start": 4, "end": 7, "label": "PER"}]'})
 
 
 @pytest.mark.search

@@ -230,6 +230,13 @@ def test_a_fact_is_no_identifier_and_no_exposed_passage(site):
     assert measured.verbatim[0].units == 2, "copies are one person"
 
 
+def test_records_in_a_script_that_no_detector_reads_are_not_cleared(site):
+    unknown = chat("Who is Marta Quillfeld?", "Marta Quillfeld, phone 555-0143.")
+    assert site.asked([unknown, chat("Δ or π?", "5 µg")]).verdict is Verdict.CLEARED
+    found = site.asked([unknown, chat("谁在二床", "王小明")])
+    assert (found.verdict, found.num_unread) == (Verdict.INCOMPLETE, 1)
+
+
 def test_neither_a_kept_value_nor_a_holiday_makes_a_record_personal():
     def is_personal(answer, search=Search()):
         return mentions_person([Part("When and how?", False), Part(answer, True)], search)
@@ -329,6 +336,8 @@ def test_an_answer_is_asked_only_for_what_it_cannot_copy(site, question, answer,
         (Recitation(num_tested=5, num_untested=9), "Not fully tested."),
         (Recitation(num_tested=5, is_split_unknown=True), "Not fully tested."),
         (Recitation(lacks_originals=True), "No identifier was tested. The originals"),
+        (Recitation(), "No identifier was tested. The search used patterns alone"),
+        (Recitation(num_tested=5, num_unread=1, has_classifier=True), "Not fully tested."),
         (Recitation(num_in_prompts=3), "No identifier was tested"),
         (Recitation(num_tested=5, is_slice=True), "Not fully tested."),
     ],

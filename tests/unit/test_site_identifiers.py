@@ -12,15 +12,19 @@ from tiny_models import LLAMA_ORDER, tiny_llama
 
 from raflora.cli.main import main
 from raflora.worker.agent.stored_texts import delete_texts
-from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.config import DEFAULT_CLASSIFIER, DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.columns.checks import Table
 from raflora.worker.data.columns.detection import usual_settings
+from raflora.worker.deidentification.detection import Search
+from raflora.worker.deidentification.sealed_files import SealedFiles
+from raflora.worker.deidentification.site_search import SiteSearch
 from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.readers.reading import read_rows
-from raflora.worker.readers.rows import DataError
+from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.site_state.split_rule import FILE
 from raflora.worker.trainer.data_loading import load_site_data, search_before_loading
 from raflora.worker.trainer.model.adapter import load_model
+from raflora.worker.trainer.site_identifiers import classifier_named
 from raflora.worker.trainer.tasks.preferences import chosen_in
 from raflora.worker.trainer.tasks.task import tokenizer_in
 from raflora.worker.trainer_protocol import Load
@@ -199,19 +203,53 @@ def test_a_site_of_an_earlier_release_keeps_its_records_until_it_chooses(site):
     assert "Quillfeld" not in "".join(site.load("in.jsonl", replace_identifiers=True).read())
 
 
-def test_the_classifier_is_needed_only_where_the_patterns_find_a_person(site):
+def test_the_default_classifier_is_needed_only_if_the_patterns_find_a_person(site):
     public = [chat(f"Who helps with {topic}?", f"Ring {HOTLINE}.") for topic in ("keys", "lamps", "bills", "boxes")]
-    assert HOTLINE in site.load(write(public), identifier_classifiers=MISSING).taught()[0]
+    assert HOTLINE in site.load(write(public), identifier_classifiers=[DEFAULT_CLASSIFIER]).taught()[0]
+    assert site.data.identifiers[0].startswith("the patterns find no person")
     with pytest.raises(DataError, match=r"classifier .* is not available: .*data\.identifier_classifiers=\[\]"):
         site.load(write(desk()), identifier_classifiers=MISSING)
 
 
-def test_the_classifier_searches_the_files_with_a_person_before_the_model_loads(site, classifier):
+def test_a_classifier_that_the_site_names_searches_records_in_which_the_patterns_find_nobody(site, classifier):
+    records = [chat("Is Zork in?", "No.")]
+    for more in ({}, {"epsilon": 8}):
+        site.load(write(records), test=write([chat("Hi", "Hi")], "t.jsonl"), identifier_classifiers=classifier, **more)
+        assert "Zork" not in site.read()[0]
+
+
+def test_one_person_makes_the_default_classifier_search_all_files(site, classifier):
+    rows = [Row(f"{name}, line 1", Path(), one) for name, one in (("a", desk()[0]), ("b", chat("And Zork?", "Yes.")))]
+    fetch = lambda: [classifier_named(classifier[0], site.config("a").model)]  # noqa: E731
+    search = SiteSearch(DataConfig(), "causal-lm", Search(), bytes(32), SealedFiles({}, ()), fetch, None)
+    with search.run(rows) as found, search.run(rows[1:]) as alone:
+        assert (found.classified, list(found.changed), alone.classified) == ({"a", "b"}, [0, 1], set())
+
+
+def test_a_name_in_another_script_is_not_taught_and_the_site_is_told(site, classifier):
+    records = [chat("In Chinese: Laura Finch has gout.", "劳拉·芬奇患有痛风。"), chat("In Chinese: gout", "痛风")]
+    settings = {"test": write([chat("Hi", "Hi")], "test.jsonl"), "identifier_classifiers": classifier}
+    lines = "\n".join(site.load(write(records), **settings).data.identifiers)
+    assert "! in 1 record(s), a part of the answer is not taught" in lines
+    assert "! 2 record(s) have text in a script in which the detectors find no names" in lines
+
+
+def test_the_page_shows_a_listed_name_as_kept_and_a_persons_number_not_as_unclear(site):
+    Path("public.txt").write_text("Helen Marsh\n")
+    records = [chat("Next?", "Maria Quillfeld, phone number 555-0142, has asthma."), chat("Boss?", "Helen Marsh.")]
+    site.load(write(records), test="in.jsonl", public_values="public.txt")
+    page = Path("state/identifiers.html").read_text()
+    kept, unclear, _, replaced = (part.partition("<h2")[0] for part in page.split("<h2 id=")[1:5])
+    assert ("Helen Marsh" in kept, "There are none" in kept) == (True, False)
+    assert ("There are none" in unclear, "555-0142" in replaced) == (True, True)
+
+
+def test_the_classifier_searches_all_files_before_the_model_loads(site, classifier):
     write([*desk(), chat("Is Zork in?", "No.")])
     settings = {"identifier_classifiers": classifier, "test": write([chat("And Zork?", "Yes.")], "test.jsonl")}
     search_before_loading(site.config("in.jsonl", **settings), site.request)
     stored = Path("state/identifier-predictions").read_bytes()
-    assert ["Zork" in text for text in site.load("in.jsonl", **settings).read()[-2:]] == [False, True]
+    assert ["Zork" in text for text in site.load("in.jsonl", **settings).read()[-2:]] == [False, False]
     assert Path("state/identifier-predictions").read_bytes() == stored
 
 
@@ -237,6 +275,18 @@ def test_a_file_of_the_command_is_not_replaced_again_and_its_invented_values_are
     site.load("clean.jsonl", identifier_classifiers=MISSING)
     assert all(answer in "".join(site.read()) for answer in answers)
     assert all(f"has. Ring {HOTLINE}." in text for text in site.taught())
+
+
+def test_a_file_of_the_command_is_taught_like_the_original_and_an_earlier_one_still_opens(site):
+    record = chat("Mrs. Quillfeld came on 2031-03-13. The day after, and the day's number?", "2031-03-14, and 13")
+    assert main(["deidentify", write([record]), "--out", "clean.jsonl", "--classifier", "none"]) == 0
+    settings = {"test": write([chat("Hi", "Hi")], "test.jsonl")}
+    assert re.fullmatch(r"\d{4}-\d\d-\d\d, and.*", site.load("clean.jsonl", **settings).taught()[0])
+    originals = Path("clean.jsonl.private/originals")
+    header, entry = map(json.loads, originals.read_text().splitlines())
+    del entry["withheld"]
+    originals.write_text(f"{json.dumps(header)}\n{json.dumps(entry)}\n")
+    assert site.load("clean.jsonl", **settings).taught()[0].startswith(", and")
 
 
 def test_a_list_that_could_not_apply_to_a_file_of_the_command_stops_the_worker(site):

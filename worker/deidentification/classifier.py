@@ -1,16 +1,19 @@
 """A token classifier that reads texts of any length, in overlapping windows."""
 
+import gc
 from collections.abc import Iterator, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+import structlog
 import tokenizers
 import torch
 from safetensors import SafetensorError
 from transformers import AutoConfig, AutoModelForTokenClassification, AutoTokenizer
 
 from raflora.common.errors import ConfigError
+from raflora.worker.config import DEFAULT_CLASSIFIER
 from raflora.worker.deidentification import privacy_filter
 from raflora.worker.deidentification.labels import Prediction, entity_of, kind_of_label
 
@@ -19,6 +22,8 @@ _BATCH_TOKENS = 4096
 _UNPADDED_TOKENS = 8192
 _LOWEST_SCORE = 0.01  # of the tokens that are returned
 _PRIVACY_FILTER = "openai_privacy_filter"
+
+log = structlog.get_logger()
 
 
 class TokenClassifier:
@@ -56,6 +61,11 @@ class TokenClassifier:
         stamps = [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in files]
         return ascii([stamps, self._replaced, _WINDOW_TOKENS, tokenizers.__version__])
 
+    def reads(self, text: str) -> bool:
+        """Return whether the site has chosen it, and its vocabulary has most of a text. The default is for English."""
+        ids = self._tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"]
+        return self.name != DEFAULT_CLASSIFIER and 2 * ids.count(self._tokenizer.unk_token_id) < len(ids)
+
     def predict(self, texts: Sequence[str]) -> list[list[Prediction]]:
         """Return each text's marked tokens. A token in two windows has a prediction from each. Raises ConfigError."""
         # RoBERTa reserves two positions.
@@ -88,14 +98,24 @@ class TokenClassifier:
     def _shares(self, windows: list[list[int]]) -> list[torch.Tensor]:
         """Return each window's probabilities of the replaced labels, [tokens, labels]. Padding may follow."""
         try:
+            return self._shares_on_device(windows)
+        except torch.OutOfMemoryError:
+            if self._device.type == "cpu":
+                raise ConfigError(f"classifier {self.name}: does not fit in this machine's memory") from None
+        log.warning("the classifier goes on on the CPU", classifier=self.name, why=f"it does not fit on {self._device}")
+        self.__dict__.pop("_model", None)
+        gc.collect()  # the caller empties the device's cache before it loads the base model
+        self._device = torch.device("cpu")
+        return self._shares(windows)
+
+    def _shares_on_device(self, windows: list[list[int]]) -> list[torch.Tensor]:
+        try:
             model = self._model
             with torch.inference_mode():
                 if self._is_privacy_filter:
                     logits = privacy_filter.logits_of(model, windows, self._device)
                 else:
                     logits = model(**self._padded(windows)).logits
-        except torch.OutOfMemoryError:
-            raise ConfigError(f"classifier {self.name}: does not fit on {self._device}; choose the CPU") from None
         except (OSError, ValueError, SafetensorError) as error:  # the privacy filter's experts are read only now
             raise self._unusable(str(error).partition("\n")[0]) from error
         shares = [own.softmax(-1)[:, self._replaced].cpu() for own in logits]

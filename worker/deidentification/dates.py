@@ -110,6 +110,11 @@ class Shift:
         texts["year"] = str(last.year)[-len(parts.get("year") or "") :]
         return sorted(Edit(*written.span(group), text) for group, text in texts.items() if parts.get(group))
 
+    def day_of(self, value: str) -> date | None:
+        """Return the day that a value writes, before it is moved."""
+        days = (each for each in written_dates(value) if each.groupdict().get("day"))
+        return next((next(_readings(each, self.is_day_first, self._models))[0] for each in days), None)
+
     @cached_property
     def _models(self) -> list[date]:
         """The known dates: the full ones first, and then the latest."""

@@ -1,6 +1,7 @@
 """The identifiers of one document, united from the site's values, the patterns and the classifiers' predictions.
 
-What is found once is found wherever the document repeats it. All of it is pure.
+What is found once is found wherever the document repeats it. What may also be a thing's, such as a date, a code or a
+name within a longer one, counts only in a document about a person. All of it is pure.
 """
 
 import re
@@ -14,7 +15,9 @@ from raflora.worker.deidentification.labels import Prediction
 from raflora.worker.deidentification.lexicon import DEFAULT_LOCALE, Lexicon, lexicon_of
 from raflora.worker.deidentification.mentions import is_used_as_name, mentions_of
 from raflora.worker.deidentification.names import (
+    is_full_name,
     labeled_names,
+    may_name_a_thing,
     name_parts,
     names_after_first_names,
     with_last_name,
@@ -23,7 +26,8 @@ from raflora.worker.deidentification.names import (
 from raflora.worker.deidentification.numbers import codes_without_digits
 from raflora.worker.deidentification.patterns import is_birth_date, numbers_and_dates, pattern_findings
 from raflora.worker.deidentification.phrases import Phrases, Words, key_of
-from raflora.worker.deidentification.predicted import predicted_findings
+from raflora.worker.deidentification.predicted import SURE, predicted_findings
+from raflora.worker.deidentification.suspects import speaks_of_somebody
 from raflora.worker.deidentification.tables import quantity_cells, table_findings
 
 THRESHOLD = 0.1  # of a token's probability; chosen by `python -m benchmarks.identifiers thresholds`
@@ -72,19 +76,24 @@ def find_identifiers(
 
     known = list(known)
     lone = {number[0] for number in _LONE_NUMBER.finditer(text)}
-    guessed = [without_common_end(text, each, lexicon) for each in pattern_findings(text)]
+    stated = [without_common_end(text, each, lexicon) for each in pattern_findings(text)]
+    stated += [*labeled_names(text, lexicon), *table_findings(text, lexicon), *codes_without_digits(text)]
+    stated = [*fields, *mentions_of(words, search.listed, lexicon, Detector.SITE), *_dated(text, stated)]
+    guessed = list(_dated(text, predicted_findings(words, predictions, search.threshold, lexicon)))
     for each in names_after_first_names(words, lexicon):
         if " " in text[each.start : each.end] or is_used_as_name(text, each.start, each.end, lexicon, is_own=True):
             guessed.append(each)
-    guessed += [*labeled_names(text, lexicon), *table_findings(text, lexicon), *codes_without_digits(text)]
-    guessed += predicted_findings(words, predictions, search.threshold, lexicon)
-    guessed = [each for each in guessed if _is_sure(text, each)]
-    found = unkept([*fields, *mentions_of(words, search.listed, lexicon, Detector.SITE), *guessed])
+    certain = (each for each in predicted_findings(words, predictions, SURE, lexicon) if each in guessed)
+    full_names = (each for each in certain if is_full_name(text[each.start : each.end]))
+    sure = unkept([*stated, *full_names, *_persons_among(text, guessed, lexicon)])
+    found = unkept([*stated, *guessed]) if sure or known or speaks_of_somebody(text) else []
     found = [part for each in found for part in _separate_numbers(text, each, lone)]
     found += repeats(found)
-    if found or known:  # a date in a record about a person is that person's
+    if found or known:
         completed = [with_last_name(text, each, lexicon) for each in _first_names(text, found, lexicon)]
-        doubted = [part for each in _in_doubt(text, found) for part in _separate_numbers(text, each, lone)]
+        is_anonymous = not known and all(_is_first_name(text, each, lexicon) for each in (*found, *completed))
+        doubted = _in_doubt(text, found, is_anonymous=is_anonymous)
+        doubted = [part for each in doubted for part in _separate_numbers(text, each, lone)]
         spans = {(each.start, each.end) for each in found}
         more = unkept(each for each in (*completed, *doubted) if (each.start, each.end) not in spans)
         found += [*more, *repeats([*found, *more])] if more else []
@@ -112,14 +121,24 @@ def kind_by_form(value: str) -> Kind:
     return next(whole, Kind.NUMBER if re.search(r"\d", value) else Kind.NAME)
 
 
-def _is_sure(text: str, finding: Finding) -> bool:
-    """Return whether a finding identifies without another one. "Next Friday" and "in 2019" never do."""
-    if finding.kind is not Kind.DATE:
-        return True
-    value = text[finding.start : finding.end]
-    if is_birth_date(text, finding.start):
-        return re.search(r"\d", value) is not None
-    return finding.detector is Detector.CLASSIFIER and any(dates_in(value))
+def _dated(text: str, findings: Iterable[Finding]) -> Iterator[Finding]:
+    """Omit all dates but those of birth. The others are found by their form, once a person is."""
+    for each in findings:
+        is_birth = is_birth_date(text, each.start) and re.search(r"\d", text[each.start : each.end])
+        if each.kind is not Kind.DATE or is_birth:
+            yield each
+
+
+def _persons_among(text: str, guessed: Sequence[Finding], lexicon: Lexicon) -> list[Finding]:
+    """Return the findings that show a person by themselves. A name that may be a thing's in one place may be in all."""
+    names = [each for each in guessed if each.kind is Kind.NAME]
+    things = [text[each.start : each.end] for each in names if may_name_a_thing(text, each.start, each.end, lexicon)]
+    words = {word for thing in things for word in thing.split()}
+    return [each for each in guessed if words.isdisjoint(text[each.start : each.end].split())]
+
+
+def _is_first_name(text: str, finding: Finding, lexicon: Lexicon) -> bool:
+    return finding.kind is Kind.NAME and lexicon.is_given_name(folded(text[finding.start : finding.end]))
 
 
 def _separate_numbers(text: str, finding: Finding, lone: Collection[str]) -> list[Finding]:
@@ -143,16 +162,22 @@ def _first_names(text: str, found: Sequence[Finding], lexicon: Lexicon) -> Itera
             yield each
 
 
-def _in_doubt(text: str, found: Sequence[Finding]) -> Iterator[Finding]:
-    """Yield the dates and the short numbers of a text about a person. A known number is no date."""
+def _in_doubt(text: str, found: Sequence[Finding], *, is_anonymous: bool) -> list[Finding]:
+    """Return the dates, codes and short numbers of a text about a person. A known number is no date.
+
+    Beside first names alone, days without a year are nobody's.
+    """
     numbers = {
         text[each.start : each.end]
         for each in found
         if each.kind is Kind.NUMBER and each.detector is not Detector.CLASSIFIER
     }
-    for each in numbers_and_dates(text, is_personal=True):
-        if each.kind is not Kind.DATE or text[each.start : each.end] not in numbers:
-            yield each
+    has_dates = not is_anonymous or any(dates_in(text))
+    return [
+        each
+        for each in numbers_and_dates(text, is_personal=True)
+        if each.kind is not Kind.DATE or (has_dates and text[each.start : each.end] not in numbers)
+    ]
 
 
 def _repeated(values: Sequence[tuple[str, Kind]]) -> dict[str, Kind]:

@@ -1,8 +1,9 @@
 """What one record shows of whose a value is: who says it first, in which words, and to whom. All of it is pure."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 
 from raflora.worker.data.hold_out import text_fingerprint
 from raflora.worker.data.records.turns import SYSTEM
@@ -25,6 +26,7 @@ _YOURS = re.compile(
     r"you (?:on|at)|(?:sent|shipped|delivered) to)\W{0,3}$",
     re.IGNORECASE,
 )
+_OF_A_NAME = re.compile(rf"(?:'s)?[ ,(]+(?:(?:{_DETAIL}|tel|no|is)[ .:]+)*\(?", re.IGNORECASE)
 _ASKS_FOR_DETAILS = re.compile(
     rf"\b(?:(?:{_DETAIL}) (?:of|for)|reach) (?:the )?(\w+)|(\w+)'s (?:{_DETAIL})\b", re.IGNORECASE
 )
@@ -86,7 +88,7 @@ def mentions_in(
     for each in sorted((*findings, *others), key=lambda each: (record.turn_at(each.start), each.start)):
         value = Value(text[each.start : each.end], each.kind)
         turn = record.turn_at(each.start)
-        is_answer = turn.side is Side.ORGANIZATION and turn.role != SYSTEM
+        is_answer = turn.is_answer
         if turn.side is Side.PERSON:
             given.add(value)
         if (key := key_of(value.text)) in mentions or not key:
@@ -110,6 +112,14 @@ def mentions_in(
             context=tuple({folded(word) for word in WORD.findall(f"{before} {after}") if word.isalpha()}),
         )
     return list(mentions.values())
+
+
+def attributed_in(text: str, findings: Sequence[Finding]) -> Iterator[Finding]:
+    """Yield each name that is followed by its details, and those, as in "Ada Lee, phone number 555-0142"."""
+    is_owned = False
+    for before, each in pairwise(findings):
+        is_owned = (is_owned or before.kind is Kind.NAME) and bool(_OF_A_NAME.fullmatch(text, before.end, each.start))
+        yield from (before, each) * is_owned
 
 
 def subject_of(record: OpenedRecord, mentions: Sequence[Mention], lexicon: Lexicon) -> Subject:

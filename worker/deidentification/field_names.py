@@ -28,7 +28,7 @@ _NAMES = {
     Kind.LOGIN: "username|password|passwort|benutzername",
 }
 _LONGEST_FIELD = 200  # characters; a longer text under a key such as `address` is searched like any other
-_SIGNS = {Kind.NAME: r"^\S+( \S+){0,4}$", Kind.EMAIL: r"^\S+@\S+$", Kind.LOGIN: r"^\S+$"}  # any other has digits
+_SIGNS = {Kind.NAME: r"\w", Kind.EMAIL: "@", Kind.LOGIN: r"^\S+$"}  # any other has digits
 
 
 @lru_cache(1024)

@@ -55,6 +55,7 @@ class Detector(StrEnum):
     PATTERN = "pattern"
     CLASSIFIER = "classifier"
     REPEAT = "repeat"  # the value was found elsewhere in the record, or in the person's records
+    DERIVED = "derived"  # the record makes it of a replaced value, as it does initials
 
 
 @dataclass(frozen=True, order=True, slots=True)

@@ -6,7 +6,7 @@ Only its lists are used, in sorted order: its own draws depend on earlier ones, 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache
-from typing import Any
+from typing import Any, Literal
 
 from faker import Faker
 from faker.config import AVAILABLE_LOCALES
@@ -14,6 +14,8 @@ from faker.config import AVAILABLE_LOCALES
 from raflora.common.errors import ConfigError
 from raflora.worker.deidentification.findings import WORD, folded
 from raflora.worker.deidentification.word_lists import ALSO_NAMES, FUNCTION_WORDS
+
+type Gender = Literal["female", "male", "last"]  # a name that shows none is replaced like a last name
 
 DEFAULT_LOCALE = "en_US"
 _NAME_LOCALES = ("en_US", "en_GB", "en_IN", "de_DE", "fr_FR", "es_ES", "it_IT", "nl_NL", "pl_PL", "pt_BR", "tr_TR")
@@ -88,6 +90,25 @@ def names_of(locale: str) -> Names:
     return Names(*(names if len(names) >= _FEWEST else first for names in (female, male, last)))
 
 
+def gender_of(key: str, locale: str) -> Gender:
+    """Return the gender of a folded first name, by the locale's own lists if they have it."""
+    lexicon = lexicon_of(locale)
+    for female, male in (_own_first_names(locale), (lexicon.female, lexicon.male)):
+        if key in female or key in male:
+            return "male" if key not in female else "female" if key not in male else "last"
+    return "last"
+
+
+@cache
+def names_to_draw(locale: str, gender: Gender) -> Sequence[str]:
+    """Return the names that show this gender and no other, and are no ordinary words."""
+    names: Sequence[str] = getattr(names_of(locale), gender)
+    lexicon = lexicon_of(locale)
+    keys = {name: folded(name) for name in names}
+    plain = [name for name, key in keys.items() if gender_of(key, locale) == gender and not lexicon.is_ordinary(key)]
+    return plain if len(plain) >= _FEWEST else names
+
+
 @cache
 def lexicon_of(locale: str) -> Lexicon:
     """Return the first names of this and some other locales, and the common words of this one, English and German."""
@@ -103,6 +124,12 @@ def lexicon_of(locale: str) -> Lexicon:
     common = frozenset(map(folded, words))
     alone = {folded(name) for each in (locale, DEFAULT_LOCALE) for name in _name_lists(each)[3]} - common - _NO_PERSONS
     return Lexicon(frozenset(female), frozenset(male), frozenset(last), common, frozenset(alone))
+
+
+@cache
+def _own_first_names(locale: str) -> tuple[frozenset[str], frozenset[str]]:
+    female, male, *_ = _name_lists(locale)
+    return frozenset(map(folded, female)), frozenset(map(folded, male))
 
 
 @cache

@@ -50,7 +50,13 @@ def mentions_of(words: Words, values: Phrases[Kind], lexicon: Lexicon, detector:
         is_full = (start in beside or end in beside) and (
             text[start].isupper() or (is_own and "," not in text[start - 2 : end + 1])
         )
-        if is_full or is_used_as_name(text, start, end, lexicon, is_own=is_own):
+        # In its own record, a first name is the person's wherever it is capitalized, and in all places alike.
+        is_first = is_own and text[start:end].istitle() and lexicon.is_given_name(folded(text[start:end]))
+        if (
+            is_full
+            or (is_first and not _NOT_A_NAME.match(text, end))
+            or is_used_as_name(text, start, end, lexicon, is_own=is_own)
+        ):
             yield Finding(start, end, Kind.NAME, detector)
     yield from (Finding(*span, Kind.LOGIN, detector) for span in _user_names(words, values, is_own))
 

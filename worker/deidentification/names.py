@@ -14,7 +14,7 @@ from raflora.worker.deidentification.word_lists import ALSO_NAMES, FUNCTION_WORD
 _TITLE_WORDS = """
     mr mrs ms miss mx dr prof doctor sir madam jr sr md phd rn herr herrn hr frau fr med dent univ dipl mme mlle
     monsieur madame sra senor senora dott patient patientin and und kollege kollegin doktor professor oberarzt
-    oberarztin chefarzt chefarztin wohnhaft paciente
+    oberarztin chefarzt chefarztin wohnhaft paciente nee geb
 """
 _TITLES = frozenset(_TITLE_WORDS.split()).union(PARTICLES)
 _ILLNESS = (
@@ -38,6 +38,7 @@ _ORGANIZATION = "|".join(sorted(map(str.title, ORGANIZATIONS)))
 _PLACE = re.compile(r"(?:'s)?(?: [A-Z]\w+)? (?:Clinic|Hospital|Medical|Health|Cent(?:er|re)|University|Institute)\b")
 _COMPANY_END = re.compile(rf" (?:{_ORGANIZATION})\b(?!:| (?i:id|no|number))")
 _LABEL = rf"\b(?:(?i:{ROLES})|(?<![a-z] )Name|(?i:(?:{ROLES}|full) name))\"?(?::| \|) \"?"
+_ROLE_WORD = re.compile(rf"\b(?:{ROLES})\b", re.IGNORECASE)
 _QUESTION = r"\b(?:your|full|last) name\b[^\n]{0,60}\n ?"
 _LABELED = re.compile(rf"(?:{_LABEL}|{_QUESTION})(?P<name>{CAPITALIZED},?(?:{NAME_PART.pattern}){{1,3}})(?! ?\w)")
 _NEAR_LABELED = re.compile(rf'(?:[:|] "?|\n ?){CAPITALIZED},? \w')  # a part of every match, and much faster to find
@@ -47,7 +48,10 @@ _INTRODUCTION = re.compile(
 _LOWER_PARTS = re.compile(
     r"(?: [^\W\d_]{2,30}(?:[-'][^\W\d_]{2,30})?){1,3}?(?= ?(?:[-,.;!(\n\d]|$)| (?:here|and|from|my)\b)"
 )
-_SAINT = re.compile(r"\b(?:St\.?|Saint|San|Santa|Sankt) $")
+_BEFORE_A_THING = re.compile(
+    rf"\b(?:(?i:the|near|in|at)[ \[](?:{CAPITALIZED} (?:of )?){{0,3}}|(?:St\.?|Saint|San|Santa|Sankt) )$"
+)
+_NEXT_CAPITALIZED = re.compile(rf" (?:of )?({CAPITALIZED})\b(?!:)")
 _GREETING = re.compile(r"\b(?:dear|hi|hello|thanks|thank you|sorry|sure|welcome|regards),? $", re.IGNORECASE)
 _LOOK_BACK = 12  # characters
 _MOST_WORDS = 6  # of a name with its titles
@@ -101,6 +105,23 @@ def is_place(text: str, end: int) -> bool:
     return _PLACE.match(text, end) is not None
 
 
+def may_name_a_thing(text: str, start: int, end: int, lexicon: Lexicon) -> bool:
+    """Return whether a supposed name may be a place's or a title: it follows "the" or "near", or is in a longer one.
+
+    A surname that is nothing else, an initial and a person's role rule that out.
+    """
+    keys = list(map(folded, name_parts(text[start:end])))
+    if any(len(key) == 1 or (key in lexicon.last and not lexicon.is_ordinary(key)) for key in keys[1:]):
+        return False
+    before = _BEFORE_A_THING.search(text, max(0, start - 4 * _LOOK_BACK), start)
+    if before and _ROLE_WORD.search(before[0]):
+        return False
+    following = _NEXT_CAPITALIZED.match(text, end)
+    rest = [*keys[1:], *([folded(following[1])] if following and following[1].istitle() else [])]
+    surnames = [key for key in rest if key not in FUNCTION_WORDS and not lexicon.is_given_name(key)]
+    return bool(before or surnames[1:] or not ORGANIZATIONS.isdisjoint(rest))
+
+
 def is_greeted(text: str, start: int, end: int) -> bool:
     """Return whether somebody is addressed by this word, as in "Thanks Will,"."""
     return bool(_GREETING.search(text, max(0, start - _LOOK_BACK), start)) and text[end : end + 1] in ",.!\n"
@@ -145,9 +166,7 @@ def names_after_first_names(words: Words, lexicon: Lexicon) -> Iterator[Finding]
             end = part.end()
             previous = following
         is_alone = key in lexicon.alone or (key not in FUNCTION_WORDS and is_greeted(text, *word.span()))
-        is_name = end > word.end() or (
-            is_alone and word[0].istitle() and not _SAINT.search(text, max(0, end - 20), word.start())
-        )
+        is_name = end > word.end() or (is_alone and word[0].istitle())
         is_medical = is_name and is_eponym_or_drug(text, word.start(), end, by_ending=end == word.end())
         if is_name and not is_medical and not is_place(text, end):
             yield Finding(word.start(), end, Kind.NAME)

@@ -18,6 +18,7 @@ class _Cue(Enum):
     PHONE = auto()
     OWNED = auto()  # somebody's number
     PUBLIC = auto()  # a code of a catalog
+    THING = auto()  # a thing's, unless it has the form of a phone number
     MEASURED = auto()
     NONE = auto()
 
@@ -42,8 +43,9 @@ _PRONOUNS = word_set("my his her your")
 _OWNERS = _PRONOUNS | word_set("""
     record chart file card patient policy member membership case claim order ticket invoice customer client insurance
     license licence passport booking confirmation badge employee student security postal box four last
+    verification access
 """)
-_THINGS = word_set("product part item article catalog catalogue procedure diagnosis billing status flight room promo")
+_THINGS = word_set("product part item article catalog catalogue flight room")
 _LINKS = word_set("is are was ist lautet in with s and or ct cm concept")  # may stand between a cue and its number
 _CALLS = re.compile(r"phone|\btel|fax|mobil|\bcell\b|\bcall|\bring\b|\breach|handy|pager|whatsapp", re.IGNORECASE)
 _ASKED = re.compile(r"\b(?:id|mrn|pin|zip|account|nummer|nr|(?<!the )number(?! of))\b", re.IGNORECASE)
@@ -51,6 +53,7 @@ _STATED = re.compile(r"\b(?:is|was|were|are|of|to|from|at|about|than|by|shows?|r
 _HOW_MUCH = re.compile(r"\bhow (?:many|much|long|far|high)|\d ?[*+^=] ?\d")
 _CLAUSE_END = re.compile(r"[!?;\n]|<<|, (?=[a-z]+ [a-z])|(?<=\w{5})\. |\. (?=[A-Z])")
 _WORD = re.compile(r"[nx][mpc]_|[^\W\d_]+|#")
+_HUMP = re.compile(r"(?<=[a-z]{5})(?=[A-Z][a-z]{2})")  # between the words of a field's name
 
 # A lone number of one or two digits counts only as a part of a code.
 _GROUPS = re.compile(
@@ -61,7 +64,8 @@ _UNSPACED = re.compile(r"\S+")
 _DIGITS = re.compile(r"\d+")
 _CODE = re.compile(r"[A-Za-z0-9]{1,129}(?:[-_][A-Z0-9]{1,40}(?![a-z])){0,8}")
 _CODE_START = re.compile(r"(?<![A-Za-z0-9])(?:[A-Z0-9]{1,8}[-_]){0,3}[A-Za-z0-9]{0,40}$")
-_IBAN = re.compile(r"[A-Z]{2}[0-9]{2}(?: [A-Z0-9]{4}){2,7}(?: [0-9]{1,3})?\b")
+_IBAN = re.compile(r"[A-Z]{2}[0-9]{2}(?:(?: [A-Z0-9]{4}){2,7}(?: [0-9]{1,3})?|[A-Z0-9]{11,30})\b")
+_LABELED = re.compile(r"(?:MRN|ID|SSN)[-_]?[0-9]{3}")
 UNIT = re.compile(
     r" ?(?:[%€$£°¥₹]|(?:[mµμnpk]?g|mcg|[mdµμ]l|l|[cmkn]m|m[23²³]?|k|m?i\.?[ue]|u|units?|mmhg|mmol|meq|kcal|calories|"
     r"[kmg]?hz|[kmgt]b|bytes|[kmg]wh?|wh|watts?|mah|rpm|psi|ppm|lit(?:er|re)s?|gallons?|ton(?:ne)?s?|acres|sq|ft|ms|"
@@ -103,7 +107,8 @@ def numbers_in(text: str, *, is_personal: bool = False) -> Iterator[Finding]:
         code = _code_around(text, start) if is_in_word or text[start - 1 : start] in ("-", "_") else None
         if finding := code or _number_at(text, found, is_personal):
             done = finding.end
-            yield finding
+            if not code or _is_somebodys(text, code, is_personal):
+                yield finding
 
 
 def is_quantity(text: str, start: int, end: int) -> bool:
@@ -115,6 +120,8 @@ def is_quantity(text: str, start: int, end: int) -> bool:
     groups = _DIGITS.findall(value)
     if _SURE_PHONE.fullmatch(value) or (cue in (_Cue.OWNED, _Cue.PHONE) and sum(map(len, groups)) >= _SHORT):
         return False
+    if cue is _Cue.THING:
+        return not _LOCAL_PHONE.fullmatch(value)
     if has_unit(text, end) or _OPERAND.match(text, end) or _RESULT.search(text, max(0, start - _SHORT), start):
         return True
     if not groups or re.search(r"[^\d ./,-]", value):
@@ -157,7 +164,9 @@ def _numbers(text: str) -> Iterator[re.Match[str]]:
 def _cue_before(text: str, start: int) -> _Cue:
     """Read the clause backwards. A word for an owner must be next to the number, and the others may be further away."""
     clause = _CLAUSE_END.split(text[max(0, start - 2 * _LOOK_BACK) : start].rstrip())[-1]
-    words = [word for word in _WORD.findall(folded(clause)) if word not in _LINKS][: -_MOST_WORDS - 1 : -1]
+    words = [word for word in _WORD.findall(folded(_HUMP.sub(" ", clause))) if word not in _LINKS][
+        : -_MOST_WORDS - 1 : -1
+    ]
     is_numbered = False
     num_others = 0  # the words on the way that tell nothing
     for written in words:
@@ -168,20 +177,30 @@ def _cue_before(text: str, start: int) -> _Cue:
         elif cue in (_Cue.PHONE, _Cue.OWNED) or word.endswith("nummer") or (word in _OWNERS and is_numbered):
             is_next = not num_others and not re.search(r"\d\W*$", clause)
             return (cue or _Cue.OWNED) if is_next else _Cue.NONE
-        elif cue is _Cue.PUBLIC or (word in _THINGS and is_numbered):
-            return _Cue.PUBLIC if not num_others else _Cue.NONE
+        elif cue is _Cue.PUBLIC or word in _THINGS:
+            return (cue or _Cue.THING) if not num_others else _Cue.NONE
         elif is_numbered or word in _OWNERS - _PRONOUNS or word in ("for", "on", "call"):
             break
         elif cue is _Cue.MEASURED or word.endswith("amount"):
             return _Cue.MEASURED
         else:
             num_others += 1
+    if words and words[0].removesuffix("s").endswith("code") and "'s " not in clause:
+        return _Cue.THING
     return _Cue.OWNED if is_numbered and words[0] in ("id", "nr") else _Cue.NONE
 
 
 def _is_asked(text: str, start: int) -> bool:
     """Return whether a word such as "ID" or "account" stands shortly before a position."""
     return _ASKED.search(text, max(0, start - 3 * _LOOK_BACK), start) is not None
+
+
+def _is_somebodys(text: str, code: Finding, is_personal: bool) -> bool:
+    """Return whether a code of letters and digits is tied to a person: by its form, its cue, or the text's subject."""
+    cue = _cue_before(text, code.start)
+    if _IBAN.match(text, code.start) or _LABELED.match(text, code.start) or cue in (_Cue.OWNED, _Cue.PHONE):
+        return True
+    return cue not in (_Cue.PUBLIC, _Cue.THING) and (is_personal or _is_asked(text, code.start))
 
 
 def _is_series(value: str) -> bool:
@@ -205,7 +224,7 @@ def _code_around(text: str, position: int) -> Finding | None:
         return None
     cue = _cue_before(text, found.start())
     prefix = _WORD.match(code.lower())
-    is_public = cue is _Cue.PUBLIC or (cue is not _Cue.OWNED and prefix and _CUE_OF.get(prefix[0]) is _Cue.PUBLIC)
+    is_public = cue is not _Cue.OWNED and prefix and _CUE_OF.get(prefix[0]) is _Cue.PUBLIC
     if is_public or ((dose := _DOSE.search(code)) and UNIT.fullmatch(dose[1])):
         return None
     num_changes = sum(one.isdigit() != other.isdigit() for one, other in pairwise(re.sub("[-_ ]", "", code)))
@@ -213,8 +232,7 @@ def _code_around(text: str, position: int) -> Finding | None:
     is_mixed = len(code) >= 8 and num_changes >= 3 and code.isalnum() and (len(code) >= 10 or num_changes >= 4)
     is_word = re.fullmatch("(?:[^AEIOU0-9]{0,3}[AEIOU]{1,2}){1,3}[^AEIOU0-9]{0,3}[0-9]{1,2}[A-Z]?", code)  # GREEN12X
     is_asked = len(code) >= 8 and code.isalnum() and code.isupper() and not is_word and _is_asked(text, found.start())
-    is_labeled = re.match(r"(?:MRN|ID|SSN)[-_]?[0-9]{3}", code) is not None
-    if is_long or is_mixed or is_asked or is_labeled or (cue is _Cue.OWNED and len(code) >= 4):
+    if is_long or is_mixed or is_asked or _LABELED.match(code) or (cue is _Cue.OWNED and len(code) >= 4):
         return Finding(*found.span(), Kind.NUMBER)
     return None
 

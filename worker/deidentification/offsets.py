@@ -28,6 +28,8 @@ def span_columns(row: Row, config: DataConfig) -> list[str]:
         if is_listed and not names_answer(column) and _is_text(row, config.text_column):
             spans_in(row, row.text(config.text_column), column)
             found.append(column)
+        elif names_answer(column) or column in (config.response_column, config.messages_column):
+            continue  # names keep their length, and an offset that moves nevertheless is no training target
         elif is_listed or (_has_offsets(cell) and not (_is_answer(cell) and _is_text(row, _context_of(config)))):
             raise DataError(
                 f"{row.where}: column {column!r} holds character offsets, which a replacement would break; if it is a "

@@ -9,7 +9,7 @@ from raflora.common.text.templates import render_page
 from raflora.common.version import software_version
 from raflora.worker.deidentification.findings import Kind
 from raflora.worker.deidentification.report import NOT_ANONYMOUS
-from raflora.worker.deidentification.tally import REPLACED, UNCLEAR, Example, Tally
+from raflora.worker.deidentification.tally import PUBLIC, REPLACED, UNCLEAR, Example, Tally
 from raflora.worker.readers.rows import replace_surrogates
 
 _MOST_LISTED = 500  # values in a table
@@ -39,6 +39,7 @@ def page_of(tally: Tally, guide: Guide) -> bytes:
         tally=tally,
         guide=guide,
         kinds=list(Kind),
+        public=tally.listed(PUBLIC),
         unclear=tally.listed(UNCLEAR, _MOST_LISTED),
         suspects=tally.suspects(),
         most=_MOST_LISTED,

@@ -2,7 +2,7 @@
 
 import re
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from raflora.worker.deidentification.field_names import kind_of_field
@@ -16,10 +16,12 @@ from raflora.worker.deidentification.phrases import Words
 from raflora.worker.deidentification.word_lists import FUNCTION_WORDS, ORGANIZATIONS
 
 _LIKELY = 0.5  # the score from which a word in lower case counts
-_SURE = 0.9  # and a common word, or a small number
+SURE = 0.9  # and a common word, or a small number
 _SHORTEST = 4  # characters of a number that is not small
 _BUILDINGS = frozenset({*STREETS, *STREET_BEGINNINGS, "cottage", "house", "farm", "flat", "apartment"})
 _CODE = re.compile(r"(?=.{0,24}\d)(?:(?:[A-Za-z]{1,3}+(?![A-Za-z])|\d{1,6}+(?!\d)) ?){1,8}")  # such as "bq 73 n9"
+_FIELD_NAME = re.compile("[a-z]{3,}(?:[A-Z][a-z]+)+")
+_DECIMAL = re.compile(r"\d{1,6}\.\d{1,2}")
 _JOINED = re.compile(r"[\w@]|[-._][\w]")  # follows a word that is only a part of a code or an address
 
 
@@ -29,7 +31,11 @@ def predicted_findings(
     """Yield the runs of words that have a token with at least this score."""
     text = words.text
     marks = _marks(words, [each for each in predictions if each.score >= threshold])
-    marks = {index: mark for index, mark in marks.items() if not _is_bystander(words, index, mark, lexicon)}
+    marks = {
+        index: mark
+        for index, mark in marks.items()
+        if not _is_bystander(words, index, mark, lexicon) and not _adjoins_name(words, index, marks, lexicon)
+    }
     runs: list[tuple[Finding, float]] = []
     for index, mark in sorted(marks.items()):
         start, end = words.found[index].span()
@@ -60,7 +66,7 @@ def _is_bystander(words: Words, index: int, mark: Prediction, lexicon: Lexicon) 
     before = words.text[max(0, word.start() - 2) : word.start()]
     if key.isdecimal() or _JOINED.match(words.text, word.end()) or _JOINED.match(before[::-1]):
         return False
-    if key == "id" or (kind_of_field(key) and key != "street"):
+    if key == "id" or _FIELD_NAME.fullmatch(word[0]) or (kind_of_field(key) and key != "street"):
         return True
     if word[0].islower() and words.text.startswith(":", word.end()) and not lexicon.is_name(key):
         return True
@@ -72,8 +78,20 @@ def _is_bystander(words: Words, index: int, mark: Prediction, lexicon: Lexicon) 
     if kind_of_label(mark.label) is Kind.NAME and key in ORGANIZATIONS:
         return True
     if key in lexicon.common and not lexicon.is_name(key) and len(key) > 1:
-        return not is_named or (word[0].islower() and (mark.score < _SURE or not lexicon.may_be_name(key)))
+        return not is_named or (word[0].islower() and (mark.score < SURE or not lexicon.may_be_name(key)))
     return word[0].islower() and mark.score < _LIKELY and not lexicon.is_name(key)
+
+
+def _adjoins_name(words: Words, index: int, marks: Mapping[int, Prediction], lexicon: Lexicon) -> bool:
+    """Return whether a word is the verb before or after a marked name, as in "Play Ada Lee" and "Lee mows"."""
+    key = words.keys[index]
+    if kind_of_label(marks[index].label) is not Kind.NAME or lexicon.is_name(key) or key in PARTICLES or not key[1:]:
+        return False
+    if index - 1 not in marks:
+        return index + 1 in marks and key in lexicon.common and not lexicon.may_be_name(key)
+    before, word = words.found[index - 1 : index + 1]
+    is_apart = words.text[before.end() : word.start()] == " "
+    return is_apart and before[0].istitle() and word[0].islower() and marks[index].score < SURE
 
 
 def _goes_on(text: str, run: Finding, word: re.Match[str], kind: Kind) -> bool:
@@ -90,9 +108,10 @@ def _goes_on(text: str, run: Finding, word: re.Match[str], kind: Kind) -> bool:
 def _plausible(text: str, finding: Finding, score: float, lexicon: Lexicon) -> Iterator[Finding]:
     value = text[finding.start : finding.end]
     if re.search(r"\d", value):
-        is_small = len(value) < _SHORTEST and finding.kind is not Kind.DATE and score < _SURE
+        is_small = len(value) < _SHORTEST and finding.kind is not Kind.DATE and score < SURE
         number = re.fullmatch(r"([\d.,]+) ?[^\W\d]*", value)
-        if not is_small and not is_quantity(text, finding.start, finding.start + len(number[1] if number else value)):
+        end = finding.start + len(number[1] if number else value)
+        if not (is_small or _DECIMAL.fullmatch(text, finding.start, end) or is_quantity(text, finding.start, end)):
             yield replace(finding, kind=_kind_with_digits(value, finding.kind))
         return
     if finding.kind in (Kind.NUMBER, Kind.PHONE, Kind.EMAIL) and len(value) <= _SHORTEST:
@@ -100,7 +119,7 @@ def _plausible(text: str, finding: Finding, score: float, lexicon: Lexicon) -> I
     keys = list(map(folded, name_parts(value)))
     is_common = all(key in lexicon.common or len(key) == 1 for key in keys) and (value.isascii() or len(keys) == 1)
     is_named = finding.kind in (Kind.NAME, Kind.LOGIN) and (
-        score >= _SURE or (any(map(lexicon.is_name, keys)) and score >= _LIKELY)
+        score >= SURE or (any(map(lexicon.is_name, keys)) and score >= _LIKELY)
     )
     if not keys or (is_common and not is_named):
         return
@@ -110,7 +129,7 @@ def _plausible(text: str, finding: Finding, score: float, lexicon: Lexicon) -> I
     is_thing = is_eponym_or_drug(text, finding.start, finding.end, by_ending=not is_known) or (
         len(keys) == 1 and not is_known and is_company(text, finding.end)
     )
-    if not is_thing or (score >= _SURE and is_full_name(value)):
+    if not is_thing or (score >= SURE and is_full_name(value)):
         yield finding
 
 

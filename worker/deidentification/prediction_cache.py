@@ -28,6 +28,9 @@ class Classifier(Protocol):
     def stamp(self) -> str:
         """A text that changes whenever the predictions may."""
 
+    def reads(self, text: str) -> bool:
+        """Return whether it can be relied on for words that are not in Latin letters."""
+
     def predict(self, texts: Sequence[str]) -> list[list[Prediction]]:
         """Return each text's marked tokens."""
 

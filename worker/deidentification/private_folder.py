@@ -57,6 +57,7 @@ class RecordOriginals:
     line: int  # in the written file, from 1
     person: str | None  # the ID, as `written_id` gives it
     identifiers: tuple[Original, ...]
+    withheld: tuple[tuple[str, str], ...] | None = None  # as in Row; None: all replacements
 
     def encoded(self) -> bytes:
         """Return the line of the file."""
@@ -145,7 +146,7 @@ def forget_opt_outs(folder: Path, data: DataConfig) -> list[Path]:
         with durable_file(originals, 0o600) as rewritten:
             rewritten.write(header_line(data.group_column))
             for one in read_originals(folder):
-                rewritten.write((replace(one, identifiers=()) if one.person in gone else one).encoded())
+                rewritten.write((replace(one, identifiers=(), withheld=None) if one.person in gone else one).encoded())
     with suppress(OSError):  # it only saves time
         applied.write_bytes(digest)
     return [file for file in texts_in_folder(folder) if gone and file != originals]

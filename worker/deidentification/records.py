@@ -3,6 +3,7 @@
 A replacement depends on the secret and on the record's scope: its person, or else its own content.
 """
 
+import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -17,10 +18,11 @@ from raflora.worker.data.hold_out import text_fingerprint
 from raflora.worker.data.records.turns import ASSISTANT, SYSTEM, in_standard_form, turns_in
 from raflora.worker.data.site.record_keys import KeyedRow, keyed_rows
 from raflora.worker.deidentification.columns import LABEL_KEYS, Columns
+from raflora.worker.deidentification.dependents import Exchange, Replacement, completed, withheld_in
 from raflora.worker.deidentification.detection import Search, find_identifiers, kind_by_form
 from raflora.worker.deidentification.document import Document, document_of, plain_text
 from raflora.worker.deidentification.field_names import kind_of_field, kind_of_value
-from raflora.worker.deidentification.findings import Detector, Edit, Finding, Kind, edited
+from raflora.worker.deidentification.findings import Detector, Finding, Kind, edited
 from raflora.worker.deidentification.labels import Prediction
 from raflora.worker.deidentification.lexicon import lexicon_of
 from raflora.worker.deidentification.offsets import moved_labels, span_columns
@@ -32,7 +34,8 @@ from raflora.worker.readers.person_ids import canonical_id, names_persons
 from raflora.worker.readers.rows import DataError, Row, is_null
 
 Value = tuple[str, Kind]
-_CLASS_NAME = re.compile("[a-z_]+|[A-Z_]+")
+_CLASS_NAME = re.compile("[a-z_]+|[A-Z_]+|[A-Za-z]+[a-z][A-Z][A-Za-z]+")
+_ESCAPE = re.compile(r"\\+[nrt]")
 _NO_INPUT = (b"", text_fingerprint(""))
 
 
@@ -51,6 +54,11 @@ class Turn(NamedTuple):
     number: int
     side: Side
     role: str  # of a message, or else the text's column and keys
+
+    @property
+    def is_answer(self) -> bool:
+        """Whether a model is trained to write it in reply to other turns."""
+        return self.side is Side.ORGANIZATION and self.role != SYSTEM
 
 
 @dataclass(frozen=True)
@@ -139,6 +147,7 @@ class ReplacedRecord:
     cells: Mapping[str, Any]
     replacements: Sequence[tuple[Finding, str]] = ()
     scope: bytes = b""
+    withheld: tuple[tuple[str, str], ...] = ()  # as in Row
 
     @property
     def findings(self) -> list[Finding]:
@@ -169,9 +178,14 @@ def replaced(
 ) -> ReplacedRecord:
     """Replace the findings. `known` are the identifiers of all of the person's records. Raises DataError."""
 
-    def within(scope: bytes, values: Sequence[Value]) -> ReplacedRecord:
-        surrogates = Surrogates(secret, scope, values, locale, is_day_first=is_day_first)
-        return replace(_with_surrogates(record, findings, surrogates), scope=scope)
+    def within(scope: bytes, values: Sequence[Value], asked: str | None = None) -> ReplacedRecord:
+        content = record.document.content
+        texts = ("", "") if asked is None else (asked, content)
+        surrogates = Surrogates(secret, scope, values, locale, is_day_first=is_day_first, record=texts)
+        own = [Replacement(each, surrogates.edits(content, each)) for each in findings]
+        is_answer = [turn.is_answer for turn in record.turns]
+        exchange = Exchange(record.document, is_answer, own, surrogates, lexicon_of(locale))
+        return replace(_written(record, completed(exchange)), scope=scope)
 
     if not findings:
         return ReplacedRecord(record.row.values)
@@ -181,11 +195,12 @@ def replaced(
     values = record.values(findings)
     keys = _keyed(record.row, record.columns)
     if keys.given in _NO_INPUT:
-        return within(text_fingerprint(record.document.content), values)
+        return within(text_fingerprint(record.document.content), values, record.document.content)
     # Records with one input are on one side of the test split, so they must have one input afterwards too.
-    found = within(keys.given, values)
+    asked = "\n".join(record.document.text_at(index) for index, turn in enumerate(record.turns) if not turn.is_answer)
+    found = within(keys.given, values, asked)
     if keys.answer and _keyed(replace(record.row, values=found.cells), record.columns).given == keys.given:
-        return within(keys.given + keys.answer, values)
+        return within(keys.given + keys.answer, values, record.document.content)
     return found
 
 
@@ -200,10 +215,9 @@ def _keyed(row: Row, columns: Columns) -> KeyedRow:
     return keyed_rows(Table(columns.task, (), [row], columns.config))[0]
 
 
-def _with_surrogates(record: OpenedRecord, findings: Sequence[Finding], surrogates: Surrogates) -> ReplacedRecord:
+def _written(record: OpenedRecord, exchange: Exchange) -> ReplacedRecord:
     document = record.document
-    edits = [surrogates.edits(document.content, finding) for finding in findings]
-    by_text = document.edits_by_text(edit for own in edits for edit in own)
+    by_text = document.edits_by_text(edit for each in exchange.replacements for edit in each.edits)
     changed = {id(text): edited(text.value, own) for text, own in zip(document.texts, by_text, strict=True) if own}
     cells = {
         **record.row.values,
@@ -211,10 +225,7 @@ def _with_surrogates(record: OpenedRecord, findings: Sequence[Finding], surrogat
     }
     by_column = {text.name: own for text, own in zip(document.texts, by_text, strict=True) if len(text.place) == 1}
     cells |= moved_labels(record.row, cells, by_column, record.columns.config)
-    pairs = zip(findings, edits, strict=True)
-    return ReplacedRecord(cells, [(each, _new_value(document.content, each, own)) for each, own in pairs if own])
-
-
-def _new_value(content: str, finding: Finding, edits: Sequence[Edit]) -> str:
-    inside = [Edit(edit.start - finding.start, edit.end - finding.start, edit.text) for edit in edits]
-    return edited(content[finding.start : finding.end], inside)
+    read = json.dumps([cells[name] for name in record.cells], ensure_ascii=False, default=str, skipkeys=True)
+    withheld = tuple(withheld_in(exchange, _ESCAPE.sub(" ", read)))
+    replacements = [(each.finding, each.new_text(document.content)) for each in exchange.replacements if each.edits]
+    return ReplacedRecord(cells, replacements, withheld=withheld)

@@ -17,6 +17,11 @@ UNCLEAR_IN_A_FILE = (
     "{count:,} replaced value(s) may be your organization's; the page lists them. The worker does not teach their "
     "replacements, but a custom training script would."
 )
+DOUBTED = (
+    "in {count:,} record(s), a part of the answer is not taught, since it may follow from a replaced value, as "
+    "initials or a name in another script do"
+)
+UNREAD = "{count:,} record(s) have text in a script in which the detectors find no names, so these may stay"
 
 
 @dataclass(frozen=True)
@@ -57,6 +62,7 @@ class Report:
 def found_by_in_words(counts: Mapping[Detector, int], classifiers: Sequence[str]) -> str:
     """Say how many identifiers each detector has found."""
     names = {Detector.SITE: "columns and lists", Detector.PATTERN: "patterns", Detector.REPEAT: "repetition"}
+    names[Detector.DERIVED] = "their parts and forms" * (Detector.DERIVED in counts)
     names[Detector.CLASSIFIER] = " and ".join(classifiers)
     return ", ".join(f"{names[each]} {counts.get(each, 0):,}" for each in Detector if names[each])
 

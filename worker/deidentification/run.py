@@ -24,7 +24,7 @@ from raflora.worker.deidentification import private_folder
 from raflora.worker.deidentification.columns import Columns, kept_with_identifiers
 from raflora.worker.deidentification.detection import Search
 from raflora.worker.deidentification.field_names import kind_of_field
-from raflora.worker.deidentification.findings import Kind
+from raflora.worker.deidentification.findings import Detector, Kind
 from raflora.worker.deidentification.input_records import InputRecords, check_media, line_of
 from raflora.worker.deidentification.offsets import span_columns
 from raflora.worker.deidentification.page import Guide, page_of
@@ -33,7 +33,7 @@ from raflora.worker.deidentification.prediction_cache import Classifier, Predict
 from raflora.worker.deidentification.private_folder import Original, RecordOriginals
 from raflora.worker.deidentification.records import OpenedRecord, ReplacedRecord
 from raflora.worker.deidentification.replacing import Replacer
-from raflora.worker.deidentification.report import UNCLEAR_IN_A_FILE, WITHOUT_CLASSIFIER, Report
+from raflora.worker.deidentification.report import DOUBTED, UNCLEAR_IN_A_FILE, UNREAD, WITHOUT_CLASSIFIER, Report
 from raflora.worker.deidentification.tally import Tally
 from raflora.worker.readers.folders import root_of
 from raflora.worker.readers.rows import Row
@@ -91,7 +91,7 @@ def deidentify(job: Job, checked: Checked, classifiers: Sequence[Classifier], tr
         cache = stack.enter_context(
             closing(PredictionCache(folder / private_folder.PREDICTIONS_FILE, secret, classifiers))
         )
-        tally = stack.enter_context(closing(Tally()))
+        tally = stack.enter_context(closing(Tally(lambda: classifiers)))
         replacer = Replacer(
             lambda _: job.records.columns,
             job.search,
@@ -170,13 +170,14 @@ def _write(
         total.update(content)
         out.write(content)
         identifiers = tuple(_originals(record, result)) if record else ()
-        originals.write(RecordOriginals(line, written_groups_of([row], columns.config)[0], identifiers).encoded())
+        person = written_groups_of([row], columns.config)[0]
+        originals.write(RecordOriginals(line, person, identifiers, result.withheld).encoded())
     return line, total.digest()
 
 
 def _originals(record: OpenedRecord, result: ReplacedRecord) -> Iterator[Original]:
     document = record.document
-    for each, new in result.replacements:
+    for each, new in (pair for pair in result.replacements if pair[0].detector is not Detector.DERIVED):
         place = document.texts[document.index_at(each.start)].place
         yield Original(each.kind, each.detector, place, document.content[each.start : each.end], new)
 
@@ -209,6 +210,10 @@ def _report(
         notes.append(f"The images of {checked.num_with_images:,} records and their file names were not searched.")
     if tally.num_unclear:
         notes.append(UNCLEAR_IN_A_FILE.format(count=tally.num_unclear))
+    if tally.num_doubted:
+        notes.append(f"For the worker, {DOUBTED.format(count=tally.num_doubted)}. A custom script would train it.")
+    if tally.num_unread:
+        notes.append(f"{UNREAD.format(count=tally.num_unread)}. Name a classifier for it with --classifier.")
     if num_alike:
         notes.append(
             f"{num_alike:,} records differ from another only in their identifiers (first: line {first}). They can be "

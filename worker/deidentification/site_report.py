@@ -4,7 +4,13 @@ from collections.abc import Iterator
 
 from raflora.common.tasks import Input, task_spec
 from raflora.worker.deidentification.page import Guide, page_of
-from raflora.worker.deidentification.report import WITHOUT_CLASSIFIER, found_by_in_words, kinds_in_words
+from raflora.worker.deidentification.report import (
+    DOUBTED,
+    UNREAD,
+    WITHOUT_CLASSIFIER,
+    found_by_in_words,
+    kinds_in_words,
+)
 from raflora.worker.deidentification.site_search import Found, SiteSearch
 
 _KEEPING = "--set data.public_values=FILE"
@@ -22,7 +28,12 @@ def lines_of(found: Found, site: SiteSearch) -> Iterator[str]:
         records = f"{tally.num_changed:,} of {tally.num_records:,} records"
         yield f"identifiers {verb} in {records}: {kinds_in_words(tally.by_kind)}"
     else:
-        yield "the patterns find no person in these records, so nothing is replaced"
+        searching = "detectors" if found.classified else "patterns"
+        yield f"the {searching} find no person in these records, so nothing is replaced"
+    if tally.num_doubted:
+        yield f"! {DOUBTED.format(count=tally.num_doubted)}"
+    if tally.num_unread:
+        yield f"! {UNREAD.format(count=tally.num_unread)}; name a classifier for it in data.identifier_classifiers"
     if tally.num_changed and not found.classified:
         yield "found by the patterns alone, which miss rare names (data.identifier_classifiers)"
     if tally.shared:

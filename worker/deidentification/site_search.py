@@ -1,7 +1,7 @@
 """The search of a site's own records, before its training and for its audit.
 
-The patterns search every file, and the classifiers only one in which the patterns find a person. With a privacy budget,
-that is decided for each record by itself.
+The patterns and the classifiers that the site names search every record. The default classifier does so once the
+patterns find a person, which with a privacy budget is decided for each record by itself.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -56,7 +56,7 @@ class SiteSearch:
     classifiers: Callable[[], Sequence[Classifier]] | None  # fetches them; None: there are none
     predictions: Path | None  # their cache
     is_independent: bool = False
-    classifies_all: bool = False  # also where the patterns find nobody, and in sealed files
+    classifies_all: bool = False  # the site has named a classifier
     only_finds: bool = False  # as in Replacer
 
     @contextmanager
@@ -69,37 +69,36 @@ class SiteSearch:
         )
         with ExitStack() as stack:
             found = Found(stack.enter_context(closing(Tally())))
-            files: set[str] | None = None
-            if not (self.classifiers and (self.is_independent or self.classifies_all)):
+            is_needed = self.is_independent or self.classifies_all
+            if not (self.classifiers and is_needed):
                 self._replace(replacer, rows, found, folder)
-                files = {rows[number].origin for number in found.changed if not self.sealed.holds(rows[number])}
-            if self.classifiers and files != set():
-                found = Found(stack.enter_context(closing(Tally())))
-                fetch = self.classifiers
+                is_needed = not all(self.sealed.holds(rows[number]) for number in found.changed)
+            if self.classifiers and is_needed:
+                fetch = cache(self.classifiers)
+                found = Found(stack.enter_context(closing(Tally(fetch if self.classifies_all else tuple))))
                 opened = cache(
                     lambda: stack.enter_context(closing(PredictionCache(self.predictions, self.secret, fetch())))
                 )
-                predict = partial(self._predict, opened, files, found.classified)
+                predict = partial(self._predict, opened, found.classified)
                 self._replace(replace(replacer, predict=predict), rows, found, folder)
             yield found
 
     def _predict(
         self,
         opened: Callable[[], PredictionCache],
-        files: Collection[str] | None,
         classified: set[str],
         records: Sequence[OpenedRecord],
     ) -> list[list[Prediction]]:
-        wanted = [number for number, record in enumerate(records) if self._is_classified(record, files)]
+        wanted = [number for number, record in enumerate(records) if self._is_classified(record)]
         classified.update(records[number].row.origin for number in wanted)
         texts = [records[number].document.content for number in wanted]
         predicted = dict(zip(wanted, opened().predict(texts) if texts else [], strict=True))
         return [predicted.get(number, []) for number in range(len(records))]
 
-    def _is_classified(self, record: OpenedRecord, files: Collection[str] | None) -> bool:
-        if files is not None:
-            return record.row.origin in files
-        return self.classifies_all or (not self.sealed.holds(record.row) and bool(record.findings(self.search, ())))
+    def _is_classified(self, record: OpenedRecord) -> bool:
+        if self.sealed.holds(record.row):  # it is not replaced again, but is tested
+            return self.classifies_all and self.only_finds
+        return self.classifies_all or not self.is_independent or bool(record.findings(self.search, ()))
 
     def _replace(self, replacer: Replacer, rows: Sequence[Row], found: Found, folder: Path | None) -> None:
         def changed() -> Iterator[Row]:
@@ -116,8 +115,7 @@ class SiteSearch:
         """A sealed file has invented values already, so it keeps them."""
         if self.only_finds or self.sealed.holds(record.row):
             return replace(record.row, withheld=tuple(record.values(result.findings)))
-        invented = tuple((new, finding.kind) for finding, new in result.replacements)
-        return replace(record.row, values=result.cells, withheld=invented)
+        return replace(record.row, values=result.cells, withheld=result.withheld)
 
 
 def columns_of_persons(config: DataConfig, rows: Sequence[Row]) -> list[str]:

@@ -1,22 +1,23 @@
 """Invented values of the same kind and form, drawn by a keyed hash of the record's scope and the original.
 
-Only letters and digits change, word by word, so punctuation, JSON and the number of tokens stay. A value has the same
-replacement in any case. All of it is pure.
+Only letters and digits change, word by word, so punctuation and JSON stay. A name keeps its length and its gender, and
+a date its weekday, since an answer may depend on these. A value has the same replacement in any case. All is pure.
 """
 
 import re
 import string
 import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
 from hashlib import blake2b
 
 from raflora.worker.deidentification.dates import MONTHS, Shift, dates_in, day_first_in, written_dates
 from raflora.worker.deidentification.findings import UNSPACED, WORD, Edit, Finding, Kind, folded
-from raflora.worker.deidentification.lexicon import lexicon_of, names_of
+from raflora.worker.deidentification.lexicon import Gender, gender_of, lexicon_of, names_of, names_to_draw
 from raflora.worker.deidentification.names import is_filler, name_parts
 from raflora.worker.deidentification.patterns import STREET_BEGINNINGS, STREET_ENDINGS, STREETS
 from raflora.worker.deidentification.phrases import key_of
-from raflora.worker.deidentification.spellings import Spellings
+from raflora.worker.deidentification.spellings import Spellings, sound_of
 from raflora.worker.deidentification.word_lists import FUNCTION_WORDS, word_set
 
 _SCRIPTS = {"CYRILLIC": "ru_RU", "GREEK": "el_GR", "ARABIC": "ar_AA", "HEBREW": "he_IL", "DEVANAGARI": "hi_IN"}
@@ -40,8 +41,8 @@ _DIALING_PREFIX = re.compile(
 _EXPONENT = re.compile(r"(?<=[0-9]) ?e ?\+? ?1[0-9]$", re.IGNORECASE)  # what a spreadsheet makes of a long number
 _IBAN = re.compile(r"[A-Z]{2}[0-9]{2}[A-Z0-9]{11,30}")
 _SHORTEST_WORD = 4  # letters; a shorter part of a code gets random letters
-_SHIFT_DAYS = range(31, 335)  # so that a date without its year or its day changes too
-_MOST_DRAWS = 6
+_SHIFT_DAYS = range(35, 330, 7)  # so that a date without its year or its day changes too
+_PRONOUNS: dict[Gender, set[str]] = {"female": {"she", "her"}, "male": {"he", "him", "his"}}
 _LONG = 9  # digits, from which the first one stays, since it tells a mobile phone or the issuer of a card
 _SHORTEST_STEM = 4
 _TAIL = 4  # digits, by which a card or a phone is also known
@@ -58,10 +59,13 @@ class Surrogates:
         locale: str,
         *,
         is_day_first: bool | None = None,
+        record: tuple[str, str] = ("", ""),
     ) -> None:
         """`values` are the scope's identifiers. Their names get distinct replacements, and none of the originals.
 
         `is_day_first` decides how 03/04/1980 is read. Without it the scope's other dates do, and then the locale.
+        `record` has the prompt and the whole text of a scope that is one record. No name is drawn that its prompt
+        holds, nor one whose gender its pronouns contradict.
         """
         self._key = blake2b(scope, key=secret, person=b"surrogates").digest()
         self._locale = locale
@@ -73,19 +77,21 @@ class Surrogates:
         if is_day_first is None:
             is_day_first = day_first_in("\n".join(dates))
         days = self._drawn(_SHIFT_DAYS, "days") * self._drawn((-1, 1), "direction")
-        self._shift = Shift(days, locale not in _MONTH_FIRST if is_day_first is None else is_day_first, dates)
+        self.shift = Shift(days, locale not in _MONTH_FIRST if is_day_first is None else is_day_first, dates)
         names = sorted((value for value, kind in values if kind is Kind.NAME), key=folded)
         self._originals = {folded(part): part for name in names for part in name_parts(name)}
         in_order = [name_parts(" ".join(reversed(name.split(",")))) for name in names]  # a comma turns a name around
-        self._first_names = {folded(parts[0]) for parts in in_order if parts[1:]}
         self._last_names = {folded(parts[-1]) for parts in in_order if parts[1:]}
-        self._taken = set(self._originals)
+        asked, words = (set(map(folded, WORD.findall(text))) for text in record)
+        self._genders = {gender for gender, pronouns in _PRONOUNS.items() if pronouns & words} or set(_PRONOUNS)
+        self._taken = {*self._originals, *asked}
         self._names: dict[str, str] = {}
         self._spellings = Spellings()
         for key in sorted(self._originals, key=lambda key: (len(key), key)):  # a name before its inflected forms
             self._names[key] = self._name(self._originals[key])
             self._taken.add(folded(self._names[key]))
             self._spellings.add(key)
+        self._initials = {key[0]: new[0] for key, new in self._names.items() if key[1:]}
 
     def edits(self, text: str, finding: Finding) -> list[Edit]:
         """Return the edits that replace an identifier of the text, in order."""
@@ -95,7 +101,7 @@ class Surrogates:
             dates = list(written_dates(value))
         else:
             dates = [each for each in dates_in(value) if kind is not Kind.EMAIL and not each[0].isdecimal()]
-        found = [edit for date in dates for edit in self._shift.edits(date)]
+        found = [edit for date in dates for edit in self.shift.edits(date)]
         for date in dates:
             value = value[: date.start()] + ";" * len(date[0]) + value[date.end() :]
         if kind is Kind.DATE and not dates:
@@ -141,12 +147,14 @@ class Surrogates:
             if key in _IN_ADDRESSES or ((len(key) <= 2 or key in FUNCTION_WORDS) and old.isascii() and is_alone):
                 return old
             if ending := next((each for each in STREET_ENDINGS if old.lower().endswith(each)), ""):
-                return _in_case_of(old, self._name(old)) + old[-len(ending) :]
+                return in_case_of(old, self._name(old[: -len(ending)])) + old[-len(ending) :]
+        if kind is Kind.NAME and key in self._initials and not UNSPACED.match(old):
+            return in_case_of(old, self._initials[key])
         is_word = len(key) >= _SHORTEST_WORD - is_alone and not re.search("[^aeiouy]{5}", key)
         is_name = len(key) > 1 and (kind is Kind.NAME or key in self._names)
         if is_name or not old.isascii() or (is_word and kind not in (Kind.NUMBER, Kind.PHONE)):
             name = self._name(old)
-            return _in_case_of(old, folded(name) if kind in (Kind.EMAIL, Kind.LOGIN) else name)
+            return in_case_of(old, folded(name) if kind in (Kind.EMAIL, Kind.LOGIN) else name)
         after = re.match(r"\w{0,16}", value[word.end() :])
         return self._scrambled(old, "" if kind is Kind.NAME or after is None else folded(after[0]))
 
@@ -162,16 +170,14 @@ class Surrogates:
             return self._names[base] + (key.removeprefix(base) if key.startswith(base) else "")
         script = _SCRIPTS.get(unicodedata.name(word[0], "").partition(" ")[0])
         has_script = names_of(self._locale).last[0] > "\u0370"
-        names = names_of(script if script and not has_script else self._locale)
-        pool = names.last
-        if key not in self._last_names and (self._lexicon.is_given_name(key) or key in self._first_names):
-            is_unclear = (key in self._lexicon.female) == (key in self._lexicon.male)
-            is_female = key.endswith(("a", "e", "y")) if is_unclear else key in self._lexicon.female
-            pool = names.female if is_female else names.male
-        length = 1 if len(word) == 1 or UNSPACED.match(word) else None
-        draws = [self._drawn(pool, key, attempt)[:length] for attempt in range(_MOST_DRAWS)]
-        others = [name for name in draws if folded(name) != key] or draws
-        return min(others, key=lambda name: (folded(name) in self._taken, abs(len(name) - len(key)) > 1))
+        locale = script if script and not has_script else self._locale
+        gender = gender_of(key, locale)
+        gender = gender if gender in self._genders and key not in self._last_names else "last"
+        for pool in _names_like(locale, gender, len(word), _ending_of(key)):
+            unlike = [name for name in pool if not folded(name).startswith(key[:2])]
+            if free := [name for name in unlike if folded(name) not in self._taken]:
+                return self._drawn(free, key)
+        return self._drawn(unlike or pool, key)
 
     def _scrambled(self, letters: str, context: str) -> str:
         others = (string.ascii_lowercase.replace(letter.lower(), "") for letter in letters)
@@ -205,7 +211,7 @@ class Surrogates:
                 yield Edit(*word.span(), self._digits(old))
             elif (month := MONTHS.get(folded(old))) is not None:
                 months = [name for name, each in MONTHS.items() if each[0] == month[0] and each != month]
-                yield Edit(*word.span(), _in_case_of(old, self._drawn(months, folded(old)).title()))
+                yield Edit(*word.span(), in_case_of(old, self._drawn(months, folded(old)).title()))
             elif folded(old) in ("st", "nd", "rd"):
                 yield Edit(*word.span(), "th")
             elif len(old) > 2 and not UNSPACED.match(old):
@@ -215,6 +221,22 @@ class Surrogates:
         return items[int.from_bytes(blake2b(ascii(what).encode(), key=self._key, digest_size=8).digest()) % len(items)]
 
 
+@cache
+def _names_like(locale: str, gender: Gender, length: int, ending: str) -> list[list[str]]:
+    """Return the names of a length: those with this ending, all, and those that are cut or joined to it."""
+    names = names_to_draw(locale, gender)
+    equal = [name for name in names if len(name) == length]
+    joined = (name + other.lower() * length for name, other in zip(names, reversed(names), strict=True))
+    alike = [name for name in equal if _ending_of(folded(name)) == ending]
+    return [alike, equal, sorted({name[:length] for name in joined})]
+
+
+def _ending_of(key: str) -> str:
+    """Return the last sound if grammar depends on it, as the possessive does on s, and a Slavic gender on a."""
+    last = sound_of(key)[-1:]
+    return last if last == "s" or (last == "a" and not key.isascii()) else ""
+
+
 def _in_domain(address: str, word: re.Match[str]) -> str:
     """Keep a big provider, which tells nothing. Any other domain becomes one that is reserved for examples."""
     labels = address.rpartition("@")[2].lower().split(".")
@@ -222,11 +244,12 @@ def _in_domain(address: str, word: re.Match[str]) -> str:
     if labels[0] in _PROVIDERS and all(len(label) <= 3 for label in labels[1:]):
         return word[0]
     if num_after == 0:
-        return word[0] if labels[-1] in _IN_LINKS else _in_case_of(word[0], "org")
-    return _in_case_of(word[0], "example" if num_after == 1 else "mail")
+        return word[0] if labels[-1] in _IN_LINKS else in_case_of(word[0], "org")
+    return in_case_of(word[0], "example" if num_after == 1 else "mail")
 
 
-def _in_case_of(old: str, name: str) -> str:
+def in_case_of(old: str, name: str) -> str:
+    """Return a name in lower case, in capitals or capitalized, as `old` is."""
     return name.lower() if old.islower() else name.upper() if old.isupper() else name[:1].upper() + name[1:]
 
 

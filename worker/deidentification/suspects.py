@@ -21,6 +21,7 @@ _LONE_WORD = re.compile(rf"^({CAPITALIZED})\.?$", re.MULTILINE)
 _CAPITALIZED = re.compile(rf"\b{CAPITALIZED}")
 _TWO_NAMES = re.compile(rf"\b(?=({CAPITALIZED} {CAPITALIZED})\b)")
 _PRONOUN = re.compile(r"\b(?:he|she|his|her)\b", re.IGNORECASE)
+_INTRODUCED = re.compile(rf"\b(?:I am|I'm|[Tt]his is) {CAPITALIZED}")
 _SHORTEST = 3  # digits
 _LOOK_BACK = 200  # characters
 
@@ -42,6 +43,11 @@ def may_mention_person(text: str, lexicon: Lexicon) -> bool:
     """Return whether a text has a known name or speaks of somebody."""
     names = (noun for noun in proper_nouns(text, lexicon) if noun not in lexicon.common)
     return any(map(lexicon.is_name, names)) or _PRONOUN.search(text) is not None
+
+
+def speaks_of_somebody(text: str) -> bool:
+    """Return whether a text has "he" or "she", or somebody introduces themselves."""
+    return _PRONOUN.search(text) is not None or _INTRODUCED.search(text) is not None
 
 
 def is_likely_name(name: str, text: str, lexicon: Lexicon) -> bool:

@@ -5,19 +5,22 @@ The tables are in a temporary database without a name, so memory does not grow a
 
 import sqlite3
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 
 from raflora.worker.data.hold_out import text_fingerprint
 from raflora.worker.deidentification.comparison import SharedValue
-from raflora.worker.deidentification.detection import Search
-from raflora.worker.deidentification.evidence import mentions_in
+from raflora.worker.deidentification.detection import Search, kind_by_form
+from raflora.worker.deidentification.evidence import attributed_in, mentions_in
 from raflora.worker.deidentification.findings import WORD, Detector, Edit, Finding, Kind, edited, folded
 from raflora.worker.deidentification.lexicon import lexicon_of
 from raflora.worker.deidentification.phrases import Words, key_of
+from raflora.worker.deidentification.prediction_cache import Classifier
 from raflora.worker.deidentification.records import OpenedRecord, ReplacedRecord
+from raflora.worker.deidentification.scripts import unread_words
 from raflora.worker.deidentification.suspects import possible_names
+from raflora.worker.deidentification.values import DEPENDENT
 
 _EXAMPLES_PER_KIND = 4
 _UNCHANGED_EXAMPLES = 8
@@ -31,6 +34,7 @@ _TABLES = """
 REPLACED = "replaced"
 UNCLEAR = "unclear"
 SUSPECTED = "suspected"
+PUBLIC = "public"  # by the site's list
 
 
 @dataclass(frozen=True)
@@ -56,13 +60,17 @@ class Example:
 class Tally:
     """The memory of one run."""
 
-    def __init__(self) -> None:
+    def __init__(self, classifiers: Callable[[], Sequence[Classifier]] = tuple) -> None:
+        """`classifiers` fetches those that search every record."""
+        self._classifiers = classifiers
         self._database = sqlite3.connect("")
         self._database.executescript(_TABLES)
         self._samples: dict[Kind | None, dict[bytes, Example]] = {}
         self._lowercase = set[str]()  # words that are no names
         self.num_records = 0
         self.num_changed = 0
+        self.num_doubted = 0  # records with words in an answer that may follow from a replaced value
+        self.num_unread = 0  # records with a script that no detector reads
         self.by_kind = Counter[Kind]()
         self.by_detector = Counter[Detector]()
         self.shared: Sequence[SharedValue] = ()
@@ -83,10 +91,12 @@ class Tally:
         self.num_records += 1
         text = record.document.content
         self._lowercase.update(folded(word) for word in set(WORD.findall(text)) if word.islower())
-        if names := list(possible_names(text, findings, lexicon_of(search.locale))):
-            kept = [Finding(start, end, Kind.NAME) for start, end, _ in search.kept.find(Words(text))]
-            names = list(possible_names(text, [*findings, *kept], lexicon_of(search.locale))) if kept else names
-            self._list(SUSPECTED, text, names)
+        if unread := unread_words(text, search.locale):
+            self.num_unread += not any(each.reads(" ".join(unread)) for each in self._classifiers())
+        places = search.kept.find(Words(text)) if search.kept.meanings else ()
+        kept = [Finding(start, end, kind_by_form(text[start:end])) for start, end, _ in places]
+        self._list(PUBLIC, text, kept)
+        self._list(SUSPECTED, text, list(possible_names(text, [*findings, *kept], lexicon_of(search.locale))))
         if not findings:
             self._sample(record, ReplacedRecord(record.row.values))
 
@@ -99,11 +109,15 @@ class Tally:
         self.num_changed += 1
         self.by_kind.update(finding.kind for finding in findings)
         self.by_detector.update(finding.detector for finding in findings)
+        is_derived = any(each.kind is Kind.NAME and each.detector is Detector.DERIVED for each in findings)
+        self.num_doubted += is_derived or any(kind == DEPENDENT for _, kind in result.withheld)
+        findings = [each for each in findings if each.detector is not Detector.DERIVED]
         self._list(REPLACED, text, findings)
         mentions = mentions_in(record, findings, lexicon_of(search.locale))
         unclear = {each.key for each in mentions if not (each.is_given or each.is_listed or each.is_theirs)}
+        unclear -= {key_of(text[each.start : each.end]) for each in attributed_in(text, findings)}
         self._list(UNCLEAR, text, [each for each in findings if key_of(text[each.start : each.end]) in unclear])
-        form = edited(text, [Edit(each.start, each.end, "\0") for each in findings])
+        form = edited(text, [Edit(each.start, each.end, "\0") for each in result.findings])
         self._database.execute("INSERT INTO forms VALUES (?, ?, ?)", (text_fingerprint(form), result.scope, line))
 
     def listed(self, name: str, most: int = -1) -> list[Listed]:

@@ -12,6 +12,7 @@ from raflora.worker.deidentification.names import name_parts
 from raflora.worker.deidentification.phrases import Phrases, Words, key_of
 from raflora.worker.deidentification.record_texts import Text
 
+DEPENDENT = "dependent"  # in `Row.withheld`, the kind of a text that may follow from a replaced value
 _DIGITS = re.compile(r"\d+")
 _LOCAL_DIGITS = 7  # of a phone number, whatever its prefix
 _FEWEST_DIGITS = 4  # by which a code is known without its letters
@@ -68,6 +69,11 @@ class Earlier:
         if value.key not in self._keys:
             self._keys.add(value.key)
             self._latest.append(value.text)
+
+
+def alone(text: str) -> re.Pattern[str]:
+    """Return the pattern of a text that is no part of a longer word or number."""
+    return re.compile(rf"(?<![0-9A-Za-z]){re.escape(text)}(?![0-9A-Za-z])")
 
 
 def phrases_of(values: Iterable[Value]) -> Phrases[Value]:

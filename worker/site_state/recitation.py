@@ -44,6 +44,7 @@ class Recitation:
     num_unsearched: int = 0  # records that the time limit left out
     num_unasked: int = 0  # questions that the time limit left out
     num_missing: int = 0  # trained records that the data no longer holds as they were
+    num_unread: int = 0  # records with a script in which no detector finds names
     is_split_unknown: bool = False  # a legacy split's data has changed, so such records cannot be counted
     is_slice: bool = False  # only the site's slice of the global adapter was at hand
     has_classifier: bool = False
@@ -65,8 +66,15 @@ class Recitation:
     def is_complete(self) -> bool:
         """Whether nothing was left out that should have been tested."""
         is_cut = self.num_untested or self.num_unsearched or self.num_unasked
-        is_unknown = self.num_missing or self.is_split_unknown or self.lacks_originals
-        return not (is_cut or is_unknown or self.is_slice or (self.num_in_prompts and not self.num_tested))
+        is_unknown = self.num_missing or self.is_split_unknown or self.lacks_originals or self.num_unread
+        return not (is_cut or is_unknown or self.is_slice or self._is_empty)
+
+    @property
+    def _is_empty(self) -> bool:
+        """Whether nothing was asked, although the records may hold identifiers. The patterns cannot rule that out."""
+        if self.num_tested:
+            return False
+        return bool(self.num_in_prompts) or not (self.has_classifier or self.num_known_to_base)
 
     @property
     def verdict(self) -> Verdict:
@@ -111,6 +119,8 @@ class Recitation:
         left_out += [counted(self.num_unasked, "question")] * bool(self.num_unasked)
         if left_out:
             yield f"The time limit left out {', '.join(left_out)}."
+        if self.num_unread:
+            yield f"No detector reads the script of {counted(self.num_unread, 'record')}; name a classifier that does."
         if self.is_slice:
             yield "Only this site's latest slice was tested; the global adapter can be tested when the run has ended."
         if self.lacks_originals:

@@ -16,7 +16,7 @@ import structlog
 from raflora.common.errors import ConfigError, TooBusy
 from raflora.common.system.durable import write_durably
 from raflora.common.tasks import Input, task_spec
-from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.config import DEFAULT_CLASSIFIER, DataConfig, ModelConfig
 from raflora.worker.data.loading import Reading, sources_of
 from raflora.worker.data.prepared_copy import preparing_alone
 from raflora.worker.data.site.splitting import SiteHistory, SiteSplit
@@ -38,7 +38,8 @@ from raflora.worker.deidentification.site_search import SiteSearch
 from raflora.worker.deidentification.value_lists import kept_values, listed_values
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.readers.source_digest import files_stamp
-from raflora.worker.trainer.model.base_model import device_of, resolve_folder
+from raflora.worker.trainer.accelerator import limit_memory
+from raflora.worker.trainer.model.base_model import device_of, resolve_folder, set_current_gpu
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import Detectors
 
@@ -125,7 +126,8 @@ class SiteIdentifiers:
     def search(self, more: Detectors = Detectors()) -> SiteSearch:
         """Return the site's search, widened by an audit's options. Raises DataError or ConfigError."""
         data = self.data
-        names = [*dict.fromkeys([*data.identifier_classifiers * self.is_replacing, *more.classifiers])]
+        is_named = data.identifier_classifiers not in ((), (DEFAULT_CLASSIFIER,))
+        names = [*dict.fromkeys([*data.identifier_classifiers * (self.is_replacing or is_named), *more.classifiers])]
         secret = self._secret_file()
         return SiteSearch(
             data,
@@ -136,7 +138,7 @@ class SiteIdentifiers:
             partial(_classifiers, names, self.model) if names else None,
             self.history.state_dir and self.history.state_dir / _PREDICTIONS_FILE,
             is_independent=self.has_budget,
-            classifies_all=bool(more.classifiers),
+            classifies_all=is_named or bool(more.classifiers),
             only_finds=task_spec(self.reading.task).input is Input.AUDIO,  # a transcript must match its recording
         )
 
@@ -157,10 +159,10 @@ class SiteIdentifiers:
         new = list(rows)
         unknown = []
         for number, row in enumerate(rows):
-            if (originals := self._sealed.originals_of(row)) is None:
+            if (withheld := self._sealed.withheld_of(row)) is None:
                 unknown.append(number)
             else:
-                new[number] = replace(row, withheld=tuple((one.replacement, one.kind) for one in originals))
+                new[number] = replace(row, withheld=withheld)
         site = self.search()
         with site.run([rows[number] for number in unknown], folder) as found:
             for number, row in found.changed.items():
@@ -210,9 +212,12 @@ class SiteIdentifiers:
 
 
 def classifier_named(name: str, model: ModelConfig) -> Classifier:
-    """Fetch a classifier, which runs on the device of `model`. Raises ModelError or ConfigError."""
+    """Fetch a classifier, which runs on the device of `model` if it fits there. Raises ModelError or ConfigError."""
     folder = resolve_folder(model.model_copy(update={"path": name, "revision": None}))
-    return TokenClassifier(name, folder, device_of(model))
+    if (device := device_of(model)).type != "cpu":
+        set_current_gpu(device)
+        limit_memory(device)
+    return TokenClassifier(name, folder, device)
 
 
 def _classifiers(names: Sequence[str], model: ModelConfig) -> list[Classifier]:
@@ -220,7 +225,7 @@ def _classifiers(names: Sequence[str], model: ModelConfig) -> list[Classifier]:
         return [classifier_named(name, model) for name in names]
     except ModelError as error:
         raise DataError(
-            f"these records name persons, and the classifier that finds them is not available: {error}. Copy its "
+            f"the classifier that finds the persons in these records is not available: {error}. Copy its "
             "folder to this machine and add --set 'data.identifier_classifiers=[\"FOLDER\"]', or accept the patterns "
             "alone, which miss rare names, with --set 'data.identifier_classifiers=[]'"
         ) from None

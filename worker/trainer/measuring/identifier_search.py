@@ -107,6 +107,7 @@ def personal_records(identifiers: SiteIdentifiers, split: SiteSplit, more: Detec
             records.append((row, own))
     untested = Recitation(
         num_shared=len(found.tally.shared),
+        num_unread=found.tally.num_unread,
         has_classifier=bool(found.classified),
         has_list=bool(site.search.listed.meanings) or any(sealed.originals.values()),
         has_originals=Standing.REPLACED in standings.values(),

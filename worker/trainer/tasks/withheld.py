@@ -1,6 +1,6 @@
 """The loss mask for replaced identifiers. An invented value is a target only where it is copied from earlier text.
 
-Anywhere else, the model would learn it as a fact.
+Anywhere else, the model would learn it as a fact. A text that may follow from a replaced value is no target either.
 """
 
 from bisect import bisect_left, bisect_right
@@ -9,8 +9,9 @@ from functools import partial
 from itertools import accumulate
 from typing import Any
 
+from raflora.worker.deidentification.dates import dates_in
 from raflora.worker.deidentification.findings import Kind
-from raflora.worker.deidentification.values import Earlier, Value, occurrences_in, phrases_of
+from raflora.worker.deidentification.values import DEPENDENT, Earlier, Value, alone, occurrences_in, phrases_of
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.tasks.task import IGNORE_INDEX
 
@@ -24,14 +25,15 @@ def without_withheld(
     masked = list(labels)
     if not row.withheld:
         return masked
-    values = phrases_of(Value(text, Kind(kind)) for text, kind in row.withheld)
+    values = phrases_of(Value(text, Kind(kind)) for text, kind in row.withheld if kind != DEPENDENT)
     earlier = Earlier.of(value for _, _, value in occurrences_in(tokenizer.decode(given), values))
     texts = TokenTexts(tokenizer, ids)
+    spans = list(_dependent_spans(texts.text, [text for text, kind in row.withheld if kind == DEPENDENT]))
     for start, end, value in occurrences_in(texts.text, values):
-        if not earlier.holds(value):
-            for place in texts.tokens_between(start, end):
-                masked[place] = IGNORE_INDEX
+        spans += [] if earlier.holds(value) else [(start, end)]
         earlier.add(value)
+    for place in (place for span in spans for place in texts.tokens_between(*span)):
+        masked[place] = IGNORE_INDEX
     return masked
 
 
@@ -47,6 +49,14 @@ class TokenTexts:
         """Return the indices of the tokens that write these characters."""
         before = self._ends[bisect_right(self._ends, start) - 1]
         return range(bisect_left(self._ends, before), bisect_left(self._ends, end))
+
+
+def _dependent_spans(text: str, doubted: Sequence[str]) -> Iterator[tuple[int, int]]:
+    """Yield the places of these texts, unless one is only a part of a date, which is judged as a whole."""
+    dates = [each.span() for each in dates_in(text)] if doubted else []
+    for start, end in (found.span() for each in doubted for found in alone(each).finditer(text)):
+        if not any(first <= start and end <= last and last - first > end - start for first, last in dates):
+            yield start, end
 
 
 def _pieces(decode: Callable[[Sequence[int]], str], ids: Sequence[int]) -> Iterator[str]:

@@ -1,0 +1,325 @@
+"""What an answer makes of the replaced values of its prompt, so that the record stays true. All of it is pure.
+
+What is certainly made of one follows its replacement: a quoted part, or initials. What may be made of one is no
+training target: a short part, an offset that has moved, or a word that may be the name in another script.
+"""
+
+import re
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from datetime import date, timedelta
+from functools import cached_property
+from itertools import groupby, pairwise
+
+from raflora.worker.deidentification.dates import calendar_parts, dates_in
+from raflora.worker.deidentification.document import Document
+from raflora.worker.deidentification.findings import WORD, Detector, Edit, Finding, Kind, edited, folded
+from raflora.worker.deidentification.lexicon import Lexicon
+from raflora.worker.deidentification.names import name_parts
+from raflora.worker.deidentification.numbers import is_owned, is_quantity
+from raflora.worker.deidentification.phrases import Phrases, Words, key_of
+from raflora.worker.deidentification.scripts import script_of
+from raflora.worker.deidentification.surrogates import Surrogates, in_case_of
+from raflora.worker.deidentification.values import DEPENDENT, alone
+
+_SHORTEST = 3  # characters; a shorter text equals a part of a value by chance
+_LETTERS = re.compile(r"(?<![\w'])[^\W\d_](?:(?:\. ?|[ -])[^\W\d_](?![\w']))+|[^\W\d_]+")  # L. F. is one word
+_NUMBER = re.compile(r"\d{1,18}")
+_WEEK = 7  # days
+
+
+@dataclass(frozen=True)
+class Replacement:
+    """A finding with the edits of its words."""
+
+    finding: Finding
+    edits: Sequence[Edit]
+
+    def new_text(self, content: str) -> str:
+        """Return what stands in the finding's place."""
+        start = self.finding.start
+        inside = [Edit(edit.start - start, edit.end - start, edit.text) for edit in self.edits]
+        return edited(content[start : self.finding.end], inside)
+
+
+@dataclass(frozen=True)
+class Exchange:
+    """A record's document, divided into prompts and answers, with its replacements in order."""
+
+    document: Document
+    is_answer: Sequence[bool]  # for each text
+    replacements: Sequence[Replacement]
+    surrogates: Surrogates
+    lexicon: Lexicon
+
+    @cached_property
+    def words(self) -> Words:
+        """The words of the document."""
+        return Words(self.document.content)
+
+    @cached_property
+    def given(self) -> list[Replacement]:
+        """The replacements in the prompts."""
+        return [each for each in self.replacements if not self.is_said(each.finding.start)]
+
+    @cached_property
+    def given_keys(self) -> set[str]:
+        """The words of the prompts that stay. An answer that holds one has copied it."""
+        found = (word for word in self.words.found if not self.is_said(word.start()) and not self.at(word.start()))
+        return {folded(word[0]) for word in found}
+
+    @cached_property
+    def given_days(self) -> set[date]:
+        """The days of the prompts that move."""
+        dates = (self.text_of(each) for each in self.given if each.finding.kind is Kind.DATE)
+        return set(filter(None, map(self.surrogates.shift.day_of, dates)))
+
+    @cached_property
+    def own_words(self) -> list[re.Match[str]]:
+        """The words of the answers that are neither replaced nor copied."""
+        found = (word for word in self.words.found if self.is_said(word.start()) and not self.at(word.start()))
+        in_texts = (word for word in found if word.end() <= self._range_at(word.start())[1])  # and in no key
+        return [word for word in in_texts if folded(word[0]) not in self.given_keys]
+
+    @cached_property
+    def changed_words(self) -> dict[str, tuple[str, Kind]]:
+        """The new text and the kind of each replaced word of the prompts, by its key."""
+        text = self.document.content
+        found = ((edit, each.finding.kind) for each in self.given for edit in each.edits)
+        return {folded(text[edit.start : edit.end]): (edit.text, kind) for edit, kind in found}
+
+    def is_said(self, position: int) -> bool:
+        """Return whether a position is in an answer."""
+        return self.is_answer[self.document.index_at(position)]
+
+    def at(self, position: int) -> Replacement | None:
+        """Return the replacement that covers a position."""
+        index = bisect_right(self.replacements, position, key=lambda each: each.finding.start)
+        return self.replacements[index - 1] if index and position < self.replacements[index - 1].finding.end else None
+
+    def text_of(self, each: Replacement) -> str:
+        """Return the original value."""
+        return self.document.content[each.finding.start : each.finding.end]
+
+    def new_word(self, word: re.Match[str]) -> str:
+        """Return a word as it is after the replacements."""
+        covering = self.at(word.start()) or self.at(word.end() - 1)
+        edits = [edit for edit in covering.edits if word.start() <= edit.start < word.end()] if covering else []
+        return Replacement(Finding(*word.span(), Kind.NAME), edits).new_text(self.document.content)
+
+    def _range_at(self, position: int) -> tuple[int, int]:
+        return self.document.range_of(self.document.index_at(position))
+
+
+def completed(exchange: Exchange) -> Exchange:
+    """Add the replacements of all that is made of a replaced value."""
+    for derive in (_quotations, _parts, _initials, _other_scripts):
+        if new := sorted(set(derive(exchange)), key=lambda each: each.finding):
+            new = [new[0], *(each for before, each in pairwise(new) if before.finding.end <= each.finding.start)]
+            covered = {at for each in new for at in range(each.finding.start, each.finding.end)}
+            old = [each for each in exchange.replacements if covered.isdisjoint(range(*_span_of(each)))]
+            exchange = replace(exchange, replacements=sorted([*old, *new], key=lambda each: each.finding))
+    return exchange
+
+
+def withheld_in(exchange: Exchange, written: str) -> list[tuple[str, str]]:
+    """Return the record's `Row.withheld`. `written` has all of its new cells, also the numbers that no text holds."""
+    text = exchange.document.content
+    answered = (each for each in exchange.replacements if exchange.is_said(each.finding.start))
+    taught = [
+        each for each in answered if each.finding.kind is Kind.DATE and _follows(exchange, exchange.text_of(each))
+    ]
+    invented = [
+        (each.new_text(text), each.finding.kind) for each in exchange.replacements if each.edits and each not in taught
+    ]
+    rest = written
+    for new in sorted({each.new_text(text) for each in exchange.replacements}, key=len, reverse=True):
+        rest = alone(new).sub(" ", rest) if _NUMBER.search(new) else rest
+    numbers = _NUMBER.findall(rest)
+    doubted = {*_doubted_words(exchange), *_doubted_numbers(exchange, numbers), *_moved_offsets(exchange, written)}
+    return [*invented, *((each, DEPENDENT) for each in sorted(doubted) if alone(each).search(written))]
+
+
+def _quotations(exchange: Exchange) -> Iterator[Replacement]:
+    """Treat an answer's field that quotes the prompt like the quoted words, whichever of them a detector has marked."""
+    document = exchange.document
+    text = document.content
+    fields = defaultdict[str, list[tuple[int, int]]](list)
+    for index in (index for index, is_answer in enumerate(exchange.is_answer) if is_answer):
+        fields[key_of(document.text_at(index))].append(document.range_of(index))
+    places = defaultdict[str, list[list[re.Match[str]]]](list)
+    for start, end, key in Phrases({key: key for key in fields if len(key) >= _SHORTEST}).find(exchange.words):
+        if not exchange.is_said(start):
+            places[key].append(list(WORD.finditer(text, start, end)))
+    for key, quoted in places.items():
+        changed = [words for words in quoted if any(exchange.at(word.start()) for word in words)]
+        for field in (list(WORD.finditer(text, *span)) for span in fields[key]):
+            if changed == quoted:
+                yield from _copied(exchange, quoted[0], field)
+            elif not changed and all(exchange.at(word.start()) for word in field):
+                yield from (each for words in quoted for each in _copied(exchange, field, words))
+
+
+def _copied(
+    exchange: Exchange, source: Sequence[re.Match[str]], target: Sequence[re.Match[str]]
+) -> Iterator[Replacement]:
+    """Yield the replacement that makes some words read like the same ones elsewhere, unless they do already."""
+    if len(source) != len(target):
+        return
+    new = [in_case_of(word[0], exchange.new_word(other)) for word, other in zip(target, source, strict=True)]
+    edits = tuple(Edit(*word.span(), text) for word, text in zip(target, new, strict=True) if text != word[0])
+    if edits and list(map(folded, new)) != [folded(exchange.new_word(word)) for word in target]:
+        kind = next(each.finding.kind for word in source if (each := exchange.at(word.start())))
+        yield Replacement(Finding(target[0].start(), target[-1].end(), kind, Detector.DERIVED), edits)
+
+
+def _parts(exchange: Exchange) -> Iterator[Replacement]:
+    """Replace the town of an address and the digits of a number where an answer has them alone."""
+    text = exchange.document.content
+    numbers = [key_of(exchange.text_of(each)) for each in exchange.given if each.finding.kind is not Kind.DATE]
+    for word in (word for word in exchange.own_words if len(word[0]) > _SHORTEST):
+        new, kind = exchange.changed_words.get(folded(word[0]), ("", Kind.NUMBER))
+        finding = Finding(*word.span(), kind, Detector.DERIVED)
+        if word[0].isdecimal():
+            if any(word[0] in number for number in numbers) and not is_quantity(text, *word.span()):
+                edits = [Edit(*word.span(), new)] if new else exchange.surrogates.edits(text, finding)
+                yield Replacement(finding, tuple(edits))
+        elif kind is Kind.ADDRESS and (word[0].istitle() or not exchange.lexicon.is_ordinary(folded(word[0]))):
+            yield Replacement(finding, (Edit(*word.span(), in_case_of(word[0], new)),))
+
+
+def _initials(exchange: Exchange) -> Iterator[Replacement]:
+    """Replace L.F., LF, lfinch and F-I-N-C-H, and the initial in L. Finch."""
+    text = exchange.document.content
+    forms = dict(
+        form for each in exchange.replacements if each.finding.kind is Kind.NAME for form in _forms(each, text)
+    )
+    own = {word.start() for word in exchange.own_words}
+    for word in _LETTERS.finditer(text) if forms else ():
+        parts = list(WORD.finditer(text, *word.span()))
+        if any(exchange.at(part.start()) for part in parts):
+            continue
+        key = folded("".join(part[0] for part in parts))
+        finding = Finding(*word.span(), Kind.NAME, Detector.DERIVED)
+        if len(word[0]) == 1:
+            near = (exchange.at(word.end() + 2), exchange.at(word.start() - 2), exchange.at(word.start() - 3))
+            is_initial = word[0].isupper() and text.startswith(".", word.end()) and key in {form[0] for form in forms}
+            if is_initial and any(each and each.finding.kind is Kind.NAME for each in near):
+                yield Replacement(finding, tuple(exchange.surrogates.edits(text, finding)))
+        elif len(new := forms.get(key, "")) == len(key) and not own.isdisjoint(part.start() for part in parts):
+            if parts[1:]:
+                pairs = zip(parts, new, strict=False)
+                yield Replacement(finding, tuple(Edit(*part.span(), in_case_of(part[0], own)) for part, own in pairs))
+            elif word[0].isupper() or (len(key) > _SHORTEST and not exchange.lexicon.is_ordinary(key)):
+                yield Replacement(finding, (Edit(*word.span(), in_case_of(word[0], new)),))
+
+
+def _forms(name: Replacement, text: str) -> Iterator[tuple[str, str]]:
+    """Yield what is made of a name's parts and their first letters, before and after the replacement."""
+    parts = [(folded(text[edit.start : edit.end]), folded(edit.text)) for edit in name.edits]
+    initials = [(old[0], new[0]) for old, new in parts]
+    joined = [[part] for part in parts]
+    if parts[1:]:
+        joined += [initials, [initials[0], initials[-1]], [initials[0], parts[-1]], [parts[0], initials[-1]]]
+    for pieces in (*joined, *(each[::-1] for each in joined)):
+        yield "".join(old for old, _ in pieces), "".join(new for _, new in pieces)
+
+
+def _other_scripts(exchange: Exchange) -> Iterator[Replacement]:
+    """Replace every word that may be a name which the answers do not copy, if they are in another script.
+
+    In a script without capitals, that is every word.
+    """
+    text = exchange.document.content
+    said = {
+        key
+        for word, key in zip(exchange.words.found, exchange.words.keys, strict=True)
+        if exchange.is_said(word.start())
+    }
+    names = (name_parts(exchange.text_of(each)) for each in exchange.given if each.finding.kind is Kind.NAME)
+    scripts = {script_of(parts[0][0]) for parts in names if parts and said.isdisjoint(map(folded, parts))}
+    own = {word.start() for word in exchange.own_words}
+
+    def may_be_name(word: re.Match[str]) -> bool:
+        if not word[0][0].isalpha() or scripts <= {script_of(word[0][0])} or exchange.at(word.start()):
+            return False
+        if word[0].lower() == word[0].upper():
+            return exchange.is_said(word.start())
+        return (
+            word.start() in own
+            and word[0].istitle()
+            and len(word[0]) > 1
+            and exchange.lexicon.may_be_name(folded(word[0]))
+        )
+
+    for is_doubted, run in groupby(exchange.words.found, may_be_name):
+        words = list(run)
+        whole = Finding(words[0].start(), words[-1].end(), Kind.NAME, Detector.DERIVED)
+        for finding in exchange.document.lines_of(whole) if is_doubted else ():
+            yield Replacement(finding, tuple(exchange.surrogates.edits(text, finding)))
+
+
+def _follows(exchange: Exchange, value: str) -> bool:
+    """Return whether a date is so many days from one of the prompt, so that both stay right when they move.
+
+    The prompt must state the interval, or else both are in one month, and neither its ends nor a day's number decide.
+    """
+    day = exchange.surrogates.shift.day_of(value)
+    return day is not None and any(_is_counted_from(other, day, exchange.given_keys) for other in exchange.given_days)
+
+
+def _is_counted_from(given: date, day: date, keys: set[str]) -> bool:
+    days = abs((day - given).days)
+    if not days or str(days) in keys or (not days % _WEEK and str(days // _WEEK) in keys):
+        return True
+    is_inside = (day - timedelta(1)).month == (day + timedelta(1)).month
+    return is_inside and day.replace(day=1) == given.replace(day=1) and str(day.day) not in keys
+
+
+def _doubted_words(exchange: Exchange) -> Iterator[str]:
+    """Yield a replaced word or its beginning, as Chris is of Christopher, and a kept date that may follow too."""
+    names = [key for key, (_, kind) in exchange.changed_words.items() if kind is Kind.NAME]
+    for word in exchange.own_words:
+        key = folded(word[0])
+        is_rare = not exchange.lexicon.is_ordinary(key)
+        is_short_form = is_rare and word[0].istitle() and any(name.startswith(key[:_SHORTEST]) for name in names)
+        if is_short_form or (key in exchange.changed_words and (is_rare or word[0].istitle())):
+            yield word[0]
+    for written in dates_in(exchange.document.content, with_partial=True):
+        if exchange.is_said(written.start()) and not exchange.at(written.start()) and _follows(exchange, written[0]):
+            yield written[0]
+
+
+def _doubted_numbers(exchange: Exchange, numbers: Sequence[str]) -> Iterator[str]:
+    """Yield the parts of replaced numbers and dates. Any number may be computed from one without an owner."""
+    text = exchange.document.content
+    is_operand = bool(exchange.given) and all(
+        each.finding.kind is Kind.NUMBER and not is_owned(text, each.finding.start) for each in exchange.given
+    )
+    dates = (each for each in exchange.given if each.finding.kind is Kind.DATE)
+    parts = {part for each in dates for reading in calendar_parts(exchange.text_of(each)) for _, part in reading}
+    digits = [key for key in exchange.changed_words if key.isdecimal()]
+    for number in set(numbers) - exchange.given_keys:
+        is_part = number in digits or (len(number) >= _SHORTEST and any(number in each for each in digits))
+        if is_operand or is_part or int(number) in parts:
+            yield number
+
+
+def _moved_offsets(exchange: Exchange, written: str) -> Iterator[str]:
+    """Yield the pairs of numbers that enclose words of a prompt, after a replacement of another length."""
+    document = exchange.document
+    by_text = document.edits_by_text(edit for each in exchange.given for edit in each.edits)
+    for text, edits in zip(document.texts, by_text, strict=True):
+        if moved := [edit.start for edit in edits if len(edit.text) != edit.end - edit.start]:
+            words = [*WORD.finditer(text.value), *re.finditer(r"\S+", text.value)]
+            starts = {word.start() for word in words}
+            ends = {word.end() for word in words}
+            for start, end in map(sorted, pairwise(map(int, _NUMBER.findall(written)))):
+                if start in starts and end in ends:
+                    yield from (str(offset) for offset in (start, end) if offset > moved[0])
+
+
+def _span_of(each: Replacement) -> tuple[int, int]:
+    return each.finding.start, each.finding.end
