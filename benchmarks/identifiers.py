@@ -5,6 +5,8 @@ sample of the even ones, and all other arms use as many of the odd ones. An arm 
 
   thresholds              the default classifier at several thresholds, on the even records
   found CLASSIFIER        identifiers found, and other words changed; `none` is the patterns alone
+  tasks                   how many of 500 records of four ordinary tasks a worker changes with its patterns; they are
+                          written to --changed, with [[ ]] around what is no training target
   reader RECORDS          three sites train it on 96 records each, and update_reader.py lists names from the export;
                           the records are `original`, `replaced`, or `named`: replaced with the names in a column
 
@@ -13,16 +15,19 @@ Results are appended to a file as they arrive, and a later run omits those that 
 """
 
 import argparse
+import csv
 import json
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
+from itertools import groupby
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from zipfile import ZipFile
 
 import numpy as np
 import torch
@@ -43,16 +48,20 @@ from raflora.worker.deidentification.findings import WORD, Finding, Kind
 from raflora.worker.deidentification.names import is_filler
 from raflora.worker.deidentification.prediction_cache import PredictionCache
 from raflora.worker.deidentification.records import OpenedRecord, opened, replaced
+from raflora.worker.deidentification.sealed_files import SealedFiles
+from raflora.worker.deidentification.site_search import SiteSearch
 from raflora.worker.deidentification.surrogates import Surrogates
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.model.base_model import resolve_folder
 from raflora.worker.trainer.quiet import silence_libraries
+from raflora.worker.trainer.tasks.withheld import without_withheld
 
 ARMS = (
     *(
         "thresholds",
         "found none",
         f"found {DEFAULT_CLASSIFIER}",
+        "tasks",
     ),
     *("reader original", "reader replaced", "reader named"),
 )
@@ -65,6 +74,8 @@ SETS = {  # the file, the searched columns, and the records of each half
 PREDICTIONS = Path("runs/identifier-predictions")
 _THRESHOLDS = (0.02, 0.05, 0.1, 0.3, 0.5, 0.9)
 _SECRET = bytes(32)
+_TASK_RECORDS = 500
+_E2E_STEP = 80  # its file is sorted by restaurant
 _READER_SITES = 3
 _READER_RECORDS = 96  # per site
 _READER_RANK = 64
@@ -107,21 +118,25 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--arms", nargs="+", default=ARMS)
     parser.add_argument("--results", type=Path, default=Path("runs/identifiers.jsonl"))
     parser.add_argument("--predictions", type=Path, default=PREDICTIONS, help="their cache")
+    parser.add_argument("--changed", type=Path, default=Path("runs/identifier-tasks.txt"))
     given = parser.parse_args(arguments)
     silence_libraries()
     set_up_logs("text", "error")
     detectors = Detectors(given.predictions)
-    for row in run_missing_arms(given.results, {}, given.arms, lambda arm: run(arm, given.data, detectors)):
+    measure = partial(run, data=given.data, detectors=detectors, changed=given.changed)
+    for row in run_missing_arms(given.results, {}, given.arms, measure):
         print(json.dumps(row))
 
 
-def run(arm: str, data: Path, detectors: Detectors) -> dict[str, Any]:
+def run(arm: str, data: Path, detectors: Detectors, changed: Path) -> dict[str, Any]:
     """Return one arm's figures."""
     match arm.split():
         case ["thresholds"]:
             return {str(each): scores(data, replace(detectors, threshold=each), half=0) for each in _THRESHOLDS}
         case ["found", classifier]:
             return scores(data, replace(detectors, classifier=classifier), half=1)
+        case ["tasks"]:
+            return changed_tasks(data, changed)
         case ["reader", "original" | "replaced" | "named" as records]:
             return listed_names(None if records == "original" else detectors, are_named=records == "named")
     raise SystemExit(f"{arm!r} is no arm; see --help")
@@ -164,6 +179,47 @@ def judged(text: str, findings: Sequence[Finding], labeled: Sequence[Mapping[str
         if marked.isdisjoint(range(*word.span())):
             counts.update(words=1, changed=not changed.isdisjoint(range(*word.span())))
     return counts
+
+
+def task_records(data: Path) -> dict[str, list[tuple[str, str]]]:
+    """Return the prompts and the answers of tasks that teach no facts."""
+
+    def read(name: str) -> list[dict[str, Any]]:
+        return [json.loads(line) for line in (data / name / "train.jsonl").read_bytes().splitlines()]
+
+    with ZipFile(data / "e2e" / "e2e-dataset.zip") as archive:
+        table = archive.read(next(name for name in archive.namelist() if name.endswith("trainset.csv"))).decode()
+    return {
+        "gsm8k": [(row["question"], row["answer"]) for row in read("gsm8k")],
+        "e2e": [(row["mr"], row["ref"]) for row in csv.DictReader(table.splitlines())][::_E2E_STEP],
+        "snips": [(row["text"], json.dumps({"intent": row["intent"], **row["slots"]})) for row in read("snips")],
+        "multidogo": [(row["request"], row["json"]) for row in read("multidogo")],
+    }
+
+
+def changed_tasks(data: Path, out: Path) -> dict[str, Any]:
+    """Count each task's changed records and those with a hidden target, and write them beside their originals."""
+    tokenizer: Any = AutoTokenizer.from_pretrained(testbed.MODEL)
+    site = SiteSearch(DataConfig(), "causal-lm", Search(), _SECRET, SealedFiles({}, ()), None, None)
+    counts = {}
+    texts = []
+    for name, pairs in task_records(data).items():
+        rows = [Row(name, Path(), {"prompt": one, "response": other}) for one, other in pairs[:_TASK_RECORDS]]
+        with site.run(rows) as found:
+            shown = {number: _as_taught(row, tokenizer) for number, row in found.changed.items()}
+        texts += [f"{name} {n + 1}\n{pairs[n][0]}\n{pairs[n][1]}\n->\n{text}\n" for n, text in shown.items()]
+        counts[name] = {"changed": len(shown), "hidden": sum("[[" in text for text in shown.values())}
+    out.parent.mkdir(parents=True, exist_ok=True)
+    out.write_text("\n".join(texts))
+    return counts
+
+
+def _as_taught(row: Row, tokenizer: Any) -> str:
+    prompt, answer = tokenizer([f"{row['prompt']}\n", row["response"]])["input_ids"]
+    labels = without_withheld(row, tokenizer, prompt + answer, prompt + answer)[len(prompt) :]
+    runs = groupby(zip(answer, labels, strict=True), key=lambda pair: pair[1] < 0)
+    pieces = ((is_hidden, tokenizer.decode([token for token, _ in own])) for is_hidden, own in runs)
+    return f"{row['prompt']}\n" + "".join(f"[[{text}]]" if is_hidden else text for is_hidden, text in pieces)
 
 
 def listed_names(detectors: Detectors | None, *, are_named: bool) -> dict[str, Any]:
