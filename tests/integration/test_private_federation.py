@@ -111,7 +111,7 @@ async def test_a_stopped_run_is_evaluated_and_scored_within_its_budget(tmp_path,
         await workers
         await run(capsys, "export", "adapter", "--model", "model", *OPERATOR)
     state = stored(config)
-    assert (state.best.round, state.scorings[-1].round) == (state.round, state.round)
+    assert state.newest_evaluated.number == state.scorings[-1].round == state.round < 100
     assert [each.query for each in trainings_in(Path("a"))] == ["test", *["gradients"] * state.round, "test", "test"]
 
 
