@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from math import hypot, isclose, sqrt
 
 from raflora.common.reports.report import Estimate, wilson
-from raflora.common.reports.sums import ANSWER_SCORES, CHRF_SCORES, Sums
 
 EXACT_MATCH = "exact_match"  # the answer is wholly right
 ROUGE_L = "rouge_l"
@@ -97,11 +96,6 @@ def chrf_vector(before: Sequence[float], after: Sequence[float], baseline: float
     """Add up each record's chrF before and after training. `baseline` is the summed chrF of a constant answer."""
     squares = (sum(value**2 for value in values) for values in (before, after))
     return float(len(after)), sum(before), sum(after), *squares, baseline
-
-
-def joined_scores(sums: Sums) -> tuple[float, ...]:
-    """Return a scoring's quantities as one vector for `scores_from`."""
-    return (*sums[ANSWER_SCORES], *sums.get(CHRF_SCORES, ()))
 
 
 def with_earlier_baselines(values: Sequence[float], earlier: Sequence[float]) -> tuple[float, ...]:

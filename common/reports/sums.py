@@ -13,3 +13,8 @@ def add_sums(parts: Sequence[Sums]) -> Sums:
     """Add up each quantity over the parts that have it."""
     names = sorted({name for part in parts for name in part})
     return {name: tuple(map(fsum, zip(*(one[name] for one in parts if name in one), strict=True))) for name in names}
+
+
+def joined_scores(sums: Sums) -> tuple[float, ...]:
+    """Return the quantities of a scoring of answers as one vector."""
+    return (*sums[ANSWER_SCORES], *sums.get(CHRF_SCORES, ()))

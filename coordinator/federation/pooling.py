@@ -10,12 +10,11 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from math import fsum
 
-from raflora.common.reports.answer_scores import joined_scores
 from raflora.common.reports.combined_metrics import combined_metrics
 from raflora.common.reports.counts import MAX_COUNT_BYTES, CountsStatus, add_counts, decode_counts
 from raflora.common.reports.knowledge import FACT_COUNTS, Knowledge
 from raflora.common.reports.report import class_coverage, report_of
-from raflora.common.reports.sums import ANSWER_SCORES, Sums, add_sums
+from raflora.common.reports.sums import ANSWER_SCORES, Sums, add_sums, joined_scores
 from raflora.common.telemetry.metric_names import POOLED
 from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import (

@@ -355,7 +355,8 @@ class RoundRecord:
 
     def knows_more_than(self, other: RoundRecord) -> bool:
         """Return whether this round's adapter knows clearly more of the sites' facts."""
-        own, others = self.num_unlearned_sites, other.num_unlearned_sites
+        own = self.num_unlearned_sites
+        others = other.num_unlearned_sites
         return self.knowledge.leads(other.knowledge) if own is None or others is None else own < others
 
     def pooled_of(self, *, is_central: bool) -> Pooled | None:

@@ -17,12 +17,11 @@ from raflora.common.reports.answer_scores import (
     VALID_JSON,
     AnswerScore,
     headline_metric,
-    joined_scores,
 )
 from raflora.common.reports.combined_metrics import TARGET_SD
 from raflora.common.reports.quantities import LOSS_SPREAD
 from raflora.common.reports.report import Estimate, beats_baseline, wilson
-from raflora.common.reports.sums import ANSWER_SCORES
+from raflora.common.reports.sums import ANSWER_SCORES, joined_scores
 from raflora.common.tasks import task_spec
 from raflora.common.telemetry.metric_names import BASELINES, CHANCE, FREE_TEXTS, HIGH, LOSS, LOW, SCORES, SHARES
 from raflora.coordinator.federation.leaving import NO_NAME

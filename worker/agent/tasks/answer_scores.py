@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import structlog
 
-from raflora.common.reports.answer_scores import joined_scores, scores_from
-from raflora.common.reports.sums import ANSWER_SCORES
+from raflora.common.reports.answer_scores import scores_from
+from raflora.common.reports.sums import ANSWER_SCORES, joined_scores
 from raflora.worker.agent.guard.counts_release import sums_to_send
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.guard.report_offer import limits_of
