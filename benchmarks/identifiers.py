@@ -5,8 +5,8 @@ sample of the even ones, and all other arms use as many of the odd ones. An arm 
 
   thresholds              the default classifier at several thresholds, on the even records
   found CLASSIFIER        identifiers found, and other words changed; `none` is the patterns alone
-  tasks                   how many of 500 records of four ordinary tasks a worker changes with its patterns; they are
-                          written to --changed, with [[ ]] around what is no training target
+  tasks                   how many of 500 records of four ordinary tasks a worker changes with its patterns, and
+                          whether it takes them for a task; --changed gets them, with [[ ]] around what is not trained
   reader RECORDS          three sites train it on 96 records each, and update_reader.py lists names from the export;
                           the records are `original`, `replaced`, or `named`: replaced with the names in a column
 
@@ -15,7 +15,6 @@ Results are appended to a file as they arrive, and a later run omits those that 
 """
 
 import argparse
-import csv
 import json
 import re
 from collections import Counter
@@ -27,7 +26,6 @@ from itertools import groupby
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
-from zipfile import ZipFile
 
 import numpy as np
 import torch
@@ -41,6 +39,8 @@ from benchmarks.testbed_sites import load_splits
 from raflora.cli.joining.deidentify import DEFAULT_CLASSIFIER
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.facts import Dialogue
+from raflora.worker.data.teaching import look_facts_up
 from raflora.worker.deidentification.classifier import TokenClassifier
 from raflora.worker.deidentification.columns import Columns
 from raflora.worker.deidentification.detection import THRESHOLD, Search
@@ -75,7 +75,6 @@ PREDICTIONS = Path("runs/identifier-predictions")
 _THRESHOLDS = (0.02, 0.05, 0.1, 0.3, 0.5, 0.9)
 _SECRET = bytes(32)
 _TASK_RECORDS = 500
-_E2E_STEP = 80  # its file is sorted by restaurant
 _READER_SITES = 3
 _READER_RECORDS = 96  # per site
 _READER_RANK = 64
@@ -187,11 +186,9 @@ def task_records(data: Path) -> dict[str, list[tuple[str, str]]]:
     def read(name: str) -> list[dict[str, Any]]:
         return [json.loads(line) for line in (data / name / "train.jsonl").read_bytes().splitlines()]
 
-    with ZipFile(data / "e2e" / "e2e-dataset.zip") as archive:
-        table = archive.read(next(name for name in archive.namelist() if name.endswith("trainset.csv"))).decode()
     return {
         "gsm8k": [(row["question"], row["answer"]) for row in read("gsm8k")],
-        "e2e": [(row["mr"], row["ref"]) for row in csv.DictReader(table.splitlines())][::_E2E_STEP],
+        "e2e": [(row["facts"], row["text"]) for row in read("e2e")],
         "snips": [(row["text"], json.dumps({"intent": row["intent"], **row["slots"]})) for row in read("snips")],
         "multidogo": [(row["request"], row["json"]) for row in read("multidogo")],
     }
@@ -208,7 +205,12 @@ def changed_tasks(data: Path, out: Path) -> dict[str, Any]:
         with site.run(rows) as found:
             shown = {number: _as_taught(row, tokenizer) for number, row in found.changed.items()}
         texts += [f"{name} {n + 1}\n{pairs[n][0]}\n{pairs[n][1]}\n->\n{text}\n" for n, text in shown.items()]
-        counts[name] = {"changed": len(shown), "hidden": sum("[[" in text for text in shown.values())}
+        dialogues = [Dialogue([(prompt, False), (answer, True)]) for prompt, answer in pairs[:_TASK_RECORDS]]
+        counts[name] = {
+            "teaches": "facts" if look_facts_up(dialogues) else "task",
+            "changed": len(shown),
+            "hidden": sum("[[" in text for text in shown.values()),
+        }
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text("\n".join(texts))
     return counts
