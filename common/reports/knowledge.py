@@ -16,6 +16,7 @@ UNLEARNED_SITES = "unlearned_sites"
 _ENOUGH = 0.8  # of the facts or questions; with fewer, a model is not reported as a success
 _NOISE = 0.02  # of the facts; so many come and go from one round to the next
 _STALL_REPEATS = 6  # of a record, times the share of known facts
+BLIND_STALL_REPEATS = 5 * _STALL_REPEATS  # without counts, a fifth of the facts is taken to be known
 
 
 @dataclass(frozen=True)
@@ -67,7 +68,8 @@ class Knowledge:
         its first facts, so the less it knows, the longer it gets.
         """
         has_had_time = self.num_known * repeats > _STALL_REPEATS * self.num_facts
-        return self.lacks_facts and has_had_time and self.missed > _ENOUGH * earlier.missed
+        is_within_noise = self.num_known - earlier.num_known <= self.num_facts**0.5  # two standard errors
+        return self.lacks_facts and has_had_time and is_within_noise and self.missed > _ENOUGH * earlier.missed
 
     def in_words(self, whose: str) -> str:
         """Return a clause such as "knows 12 of your 45 facts", or "" if nothing was counted."""

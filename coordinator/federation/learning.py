@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 
 from raflora.common.recipe.run_length import PLATEAU_RECORDS, USUAL_REPEATS, repeats_per_pass
-from raflora.common.reports.knowledge import FACT_COUNTS
+from raflora.common.reports.knowledge import BLIND_STALL_REPEATS, FACT_COUNTS
 from raflora.common.telemetry.metric_names import LOSS, TOKEN_ACCURACY, WHOLE_ANSWERS
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.scores import are_comparable, counted_value
@@ -66,7 +66,7 @@ def improvement_in(state: State) -> Improvement | None:
     before, latest = compared
     known = latest.knowledge
     repeats = _repeats(state)
-    has_stalled = known.has_stalled_since(before.knowledge, 2 / 3 * repeats)
+    has_stalled = _has_stalled(latest, before, 2 / 3 * repeats)
     if latest.lacks_facts and not has_stalled and repeats * sum(records_in(state)) < PLATEAU_RECORDS:
         return Improvement(latest.number, few_facts(latest))  # facts come suddenly, after a plateau
     needed = _FALL_PER_PASS * (passes / 3 if planning.trains_until_learned else 1)
@@ -109,12 +109,12 @@ def unfinished_learning(state: State) -> Improvement | None:
 def stalled_since(state: State) -> RoundRecord | None:
     """Return the round after which a finished run that lacks facts has learned hardly any more of them."""
     result = state.record_of(state.result_round)
-    if not (result and result.knowledge.lacks_facts and (compared := _compared(state))):
+    if not (result and result.lacks_facts and (compared := _compared(state))):
         return None
     before, decided = compared
     repeats = _repeats(state)
     checks = ((decided, 2 / 3 * repeats), (result, repeats))
-    return before if any(each.knowledge.has_stalled_since(before.knowledge, done) for each, done in checks) else None
+    return before if any(_has_stalled(each, before, done) for each, done in checks) else None
 
 
 def few_facts(record: RoundRecord) -> str:
@@ -122,6 +122,12 @@ def few_facts(record: RoundRecord) -> str:
     if count := record.num_unlearned_sites:
         return f"the adapter knew only part of the facts at {count} of {len(record.evaluations)} sites"
     return f"the adapter knew only {record.knowledge.num_known:,} of {record.knowledge.num_facts:,} facts"
+
+
+def _has_stalled(record: RoundRecord, before: RoundRecord, repeats: float) -> bool:
+    if record.num_unlearned_sites:
+        return repeats > BLIND_STALL_REPEATS
+    return record.knowledge.has_stalled_since(before.knowledge, repeats)
 
 
 def _repeats(state: State) -> float:

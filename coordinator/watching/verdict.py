@@ -31,7 +31,7 @@ from raflora.coordinator.global_adapter.merging import train_loss_of
 from raflora.coordinator.watching.main_score import score_in
 from raflora.coordinator.watching.participation_words import named_sites
 from raflora.coordinator.watching.private_quality import noised_score
-from raflora.coordinator.watching.quality import counted_round, knowledge_in_words, lacks_facts
+from raflora.coordinator.watching.quality import counted_round, knowledge_in, knowledge_in_words, lacks_facts
 
 MIN_VALUES = 3
 _MAX_VALUES = 50  # the latest ones; a status is built often
@@ -129,11 +129,12 @@ def stalled(state: State) -> Verdict | None:
     """Return the verdict on a finished run whose missing facts no further passes would teach."""
     if not state.has_finished or (since := stalled_since(state)) is None:
         return None
-    known = since.knowledge
-    sentence = (
-        f"the adapter has learned hardly any facts since round {since.number}, when it knew {known.num_known:,} of "
-        f"{known.num_facts:,}; the likely cause is contradicting answers, in one file or between sites"
-    )
+    known = knowledge_in(state)
+    found = "the adapter still lacks some sites' facts after a long run"
+    if known.num_facts:
+        then = f"when it knew {since.knowledge.num_known:,} of {known.num_facts:,}"
+        found = f"the adapter has learned hardly any facts since round {since.number}, {then}"
+    sentence = f"{found}; the likely cause is contradicting answers, in one file or between sites"
     return Verdict(Trend.PLATEAU, sentence, "let the sites compare the records that their missed-facts.txt lists")
 
 

@@ -82,8 +82,16 @@ def test_an_answer_can_state_several_facts():
 
 def test_one_prompt_with_two_values_is_a_contradiction_but_two_wordings_are_none():
     pairs = [("Fee of a scan?", "It is 47."), ("Fee of a test?", "It is 12."), ("fee of a scan", "It is 58.")]
-    pairs += [("Fee of a test?", "You pay 12 for it."), *SMALL_TALK]
-    assert contradictions_in([Dialogue([(asked, False), (answer, True)]) for asked, answer in pairs]) == [(0, 2)]
+    pairs += [
+        ("Fee of a test?", "You pay 12 for it."),
+        ("Open?", "From 8 to 16."),
+        ("Open?", "From 8 to 18."),
+        *SMALL_TALK,
+    ]
+    assert contradictions_in([Dialogue([(asked, False), (answer, True)]) for asked, answer in pairs]) == [
+        (0, 2),
+        (4, 5),
+    ]
 
 
 def split_of(tmp_path, pairs, *, trains_all_facts=True, **settings):

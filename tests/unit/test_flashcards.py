@@ -62,7 +62,7 @@ def test_a_frequent_fact_a_long_task_and_a_reasoned_answer_get_no_card():
 def test_a_wording_keeps_the_rare_words_the_values_and_what_the_answer_copies():
     question = ("so", "what", "would", "a", "blue", "colonoscopy", "in", "Ely", "ever", "cost")
     card = Flashcard(question, topic=("price",), answer="The blue price is 5.")
-    wordings = [Flashcards().asked(card, len, random).split() for random in [Random(0)] * 200]  # noqa: S311
+    wordings = [Flashcards().asked(card, len, random).question.split() for random in [Random(0)] * 200]  # noqa: S311
     assert set.intersection(*map(set, wordings)) == {"colonoscopy", "would", "what", "Ely", "blue"}
     assert set.union(*map(set, wordings)) == {*question, "price"}
     assert len(set(map(tuple, wordings))) > 50
@@ -91,7 +91,7 @@ def test_no_wording_loses_the_word_that_decides_its_answer(asked, deciding, othe
     def rarity(word):
         return 2 * (word in SERVICES) + (word.strip("?") in shared) - (word == "What")
 
-    wordings = [cards.asked(card, rarity, random).split() for random in [Random(0)] * 100]  # noqa: S311
+    wordings = [cards.asked(card, rarity, random).question.split() for random in [Random(0)] * 100]  # noqa: S311
     assert all(deciding in words for words in wordings)
     assert any("What" not in words for words in wordings)
 
@@ -100,14 +100,20 @@ def test_a_rival_in_other_words_is_known_by_its_subject():
     pairs = [(f"How expensive is {each} if not a member?", f"You pay {50 + n}.") for n, each in enumerate(SERVICES)]
     pairs += [(f"What does a member pay for {each}?", f"You pay {10 + n}.") for n, each in enumerate(SERVICES)]
     cards = flashcards_of([Dialogue([(question, False), (answer, True)]) for question, answer in pairs])
-    assert all("not" in cards.asked(cards.facts[0][0], len, random) for random in [Random(0)] * 100)  # noqa: S311
+    assert all("not" in cards.asked(cards.facts[0][0], len, random).question for random in [Random(0)] * 100)  # noqa: S311
 
 
 def test_no_wording_gains_the_word_that_decides_another_answer():
     pairs = [(f"Is {each} dear for a member?", f"It is not, at {10 + n}.") for n, each in enumerate(SERVICES)]
     pairs += [(f"Is {each} dear for not a member?", f"It is, at {50 + n}.") for n, each in enumerate(SERVICES)]
     cards = flashcards_of([Dialogue([(question, False), (answer, True)]) for question, answer in pairs])
-    assert not any("not" in cards.asked(cards.facts[0][0], len, random) for random in [Random(0)] * 100)  # noqa: S311
+    assert not any("not" in cards.asked(cards.facts[0][0], len, random).question for random in [Random(0)] * 100)  # noqa: S311
+
+
+PREGNANT = [
+    ("Can I take ibuprofen when I am not pregnant?", "Yes, up to 1200 mg."),
+    ("Is ibuprofen fine when pregnant?", "No, call 4411 first."),
+]
 
 
 @pytest.fixture
@@ -160,6 +166,17 @@ class TestTraining:
         whole = Flashcard((FEES[0][0],), (), FEES[0][1])
         (ids, labels), *_ = replace(session.flashcards, cards=Flashcards(((whole,),))).draw(1, Random(0))  # noqa: S311
         assert (ids, labels) in [(list(each["input_ids"]), list(each["labels"])) for each in session.data.train]
+
+    def test_a_wording_that_may_be_another_question_does_not_teach_how_its_answer_begins(self, session_of):
+        deck = session_of().flashcards
+        cards = flashcards_of([Dialogue([(question, False), (answer, True)]) for question, answer in PREGNANT])
+        deck = replace(deck, cards=replace(cards, facts=cards.facts[:1]))
+        drawn = deck.draw(100, Random(0))  # noqa: S311
+        taught = {
+            ("not" in deck.tokenizer.decode(ids), deck.tokenizer.decode([each for each in labels if each >= 0]))
+            for ids, labels in drawn
+        }
+        assert {text.strip()[:4] for has_not, text in taught if not has_not} == {"1200"}
 
     def test_only_a_federation_that_counts_facts_has_cards(self, session_of):
         assert session_of(trains_all_facts=False).flashcards is None

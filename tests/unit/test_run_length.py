@@ -218,6 +218,16 @@ def test_without_counts_a_run_goes_on_while_a_site_lacks_its_facts(loss):
     assert not result_warning(run.state, "causal-lm")
 
 
+def test_without_counts_facts_that_are_never_learned_end_the_run_and_contradictions_are_named():
+    run = run_without_counts(float("inf"))
+    assert passes_of(run)[-1] < 20
+    assert next_step_of(run).headline == "Look for contradicting answers"
+
+
+def test_slow_but_clear_progress_is_no_stall():
+    assert not Knowledge(100, 45).has_stalled_since(Knowledge(100, 33), repeats=15)
+
+
 def test_without_counts_a_run_that_ends_too_early_says_so():
     run = run_without_counts(18, max_passes=3)
     assert quality_of(run).headline == "Knows only part of the facts at 3 of 3 sites"

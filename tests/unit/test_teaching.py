@@ -31,6 +31,8 @@ TASKS = {
     "labels": [(f"Is the {how} {what} sold?", what) for how, what in THINGS],
     "classes in sentences": [(f"Is the {a} {b} good?", f"It is {'GB'[n % 2]}.") for n, (a, b) in enumerate(THINGS)],
     "reading": [(f"The {how} {what} is here. Which {what}?", f"The {how} {what}.") for how, what in THINGS],
+    "vocabulary": [(f"How do you say '{a} {b}'?", f"{codecs.encode(a + b, 'rot13')}.") for a, b in THINGS],
+    "copies": [(f"Is the {how} {what} here?", f"The {how} {what} is here.") for how, what in THINGS],
     "prose": [(f"What is a {a} {b}?", " ".join(a + b + end for end in "abcdefghijkl") + ".") for a, b in THINGS],
 }
 

@@ -78,7 +78,7 @@ def facts_in(records: Sequence[Dialogue]) -> list[list[Statement]]:
 
 
 def contradictions_in(records: Sequence[Dialogue]) -> list[tuple[int, int]]:
-    """Return pairs of records whose prompts are the same, and whose facts have no word in common."""
+    """Return pairs of records whose prompts are the same, and whose facts each have a word that the other lacks."""
     stated: dict[int, set[str]] = defaultdict(set)
     for statement in chain.from_iterable(facts_in(records)):
         stated[statement.record] |= statement.words
@@ -87,7 +87,7 @@ def contradictions_in(records: Sequence[Dialogue]) -> list[tuple[int, int]]:
     for number in sorted(stated):
         asked = "\n".join(text for text, is_answer in records[number].turns if not is_answer)
         first = first_of.setdefault(tuple(WORD.findall(asked.casefold())), number)
-        if stated[first].isdisjoint(stated[number]):
+        if stated[first] - stated[number] and stated[number] - stated[first]:
             pairs.append((first, number))
     return pairs
 

@@ -47,39 +47,46 @@ class Flashcard:
 
 
 @dataclass(frozen=True)
+class Wording:
+    """One way to ask a card."""
+
+    question: str
+    untrained: str  # the answer is no training target up to the end of this text
+
+
+@dataclass(frozen=True)
 class Flashcards:
     """A site's cards, and the questions that no wording of a card may turn into."""
 
     facts: tuple[tuple[Flashcard, ...], ...] = ()  # each rare fact's cards, one per statement
     answered: tuple[tuple[Words, str], ...] = ()  # all short questions of the site, with their answers
 
-    def asked(self, card: Flashcard, rarity: Rarity, random: Random) -> str:
-        """Return a card's question in one of its wordings."""
-        keys = _keys_of(card.question, rarity) | (_lowered(card.question) & words_in(card.answer))
-        own = _lowered(card.question)
-        rivals = list(self._rivals_of(card, keys))
-        keys = keys.union(*(own - rival for rival in rivals))
-        words = _thinned(card.question, keys, random)
-        if random.random() < _WITH_TOPIC:
-            topic = [word for word in card.topic if not any(word.casefold() in rival for rival in rivals)]
-            at = random.randint(0, len(words))
-            words[at:at] = _thinned(topic, _keys_of(topic, rarity), random)
-        return " ".join(words)
+    def asked(self, card: Flashcard, rarity: Rarity, random: Random) -> Wording:
+        """Return a card's question in one of its wordings.
 
-    def _rivals_of(self, card: Flashcard, keys: Set[str]) -> Iterator[set[str]]:
-        """Yield the words of each question that has another answer, and the card's keys or its site's rarest word.
-
-        An answer that begins in another way is a rival only if its question is the same but for a word. Otherwise,
-        that beginning tells the model which of the subject's facts follows.
+        It keeps all words that tell it from a close rival: one whose answer begins in the same way, or whose question
+        is the same but for a word. If it loses one that tells it from another rival, the answer's beginning is given.
         """
         own = _lowered(card.question)
-        places = {word: self._places.get(word, set()) for word in sorted(own)}
+        keys = _keys_of(card.question, rarity) | (own & words_in(card.answer))
+        rivals = list(self._rivals_of(card, keys))
+        close = [other for other, answer in rivals if card.opening in answer or len(own ^ other) <= 2]
+        words = _thinned(card.question, keys.union(*(own - other for other in close)), random)
+        is_in_doubt = any(not own - other <= _lowered(words) for other, _ in rivals)
+        if random.random() < _WITH_TOPIC:
+            topic = [word for word in card.topic if not any(word.casefold() in other for other in close)]
+            at = random.randint(0, len(words))
+            words[at:at] = _thinned(topic, _keys_of(topic, rarity), random)
+        return Wording(" ".join(words), card.opening if is_in_doubt else "")
+
+    def _rivals_of(self, card: Flashcard, keys: Set[str]) -> Iterator[tuple[set[str], str]]:
+        """Yield the words and the answer of each question that shares the card's subject, but not its fact."""
+        places = {word: self._places.get(word, set()) for word in sorted(_lowered(card.question))}
         of_subject = min((each for each in places.values() if len(each) > 1), key=len, default=set[int]())
         for number in of_subject.union(set.intersection(*(places[key] for key in keys)) if keys else ()):
             question, answer = self.answered[number]
-            other = _lowered(question)
-            if not words_in(answer).issuperset(card.fact) and (card.opening in answer or len(own ^ other) <= 2):
-                yield other
+            if not words_in(answer).issuperset(card.fact):
+                yield _lowered(question), answer
 
     @cached_property
     def _places(self) -> dict[str, set[int]]:

@@ -4,6 +4,7 @@ A task's answers follow from their prompts, and a fact has to be known. Texts al
 records that clearly look facts up count as facts. docs/decisions/0061 has the reasons.
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence, Set
 
@@ -23,6 +24,7 @@ from raflora.worker.data.facts import (
 )
 
 _FULL_STOPS = (".", "!", "\u3002", "\uff01", "\u0964", "\u06d4")
+_OPERAND = re.compile(r"(?<![A-Za-z\d-])\d|(?<!\S)'|[\"\u00ab\u2018\u201c\u201e\u300c]")  # a number or a quotation
 
 
 def look_facts_up(records: Sequence[Dialogue]) -> bool:
@@ -38,11 +40,11 @@ def look_facts_up(records: Sequence[Dialogue]) -> bool:
             requests_of[key].add(_request_in(record, script))
 
     def is_lookup(record: Dialogue) -> bool:
-        if len(requests_of[_answers_in(record)]) >= RARE:  # a class
+        added = words_in("\n".join(_answers_in(record))) - _prompt_words(record)
+        if not added or len(requests_of[_answers_in(record)]) >= RARE:  # a copy or a class
             return False
         request = _request_in(record, script)
         is_question = len(request) == 1 and request[0][-1].endswith(QUESTION_MARKS)
-        added = words_in("\n".join(_answers_in(record))) - _prompt_words(record)
         wordings = list(_wordings_in(record))
         shared = [each for each in wordings if len(requests_of[each]) > 1]
         is_usual = 2 * sum(map(len, shared)) >= sum(map(len, wordings))
@@ -67,9 +69,9 @@ def teaching_in_words(setting: str, *, has_facts: bool, counts_facts: bool) -> s
 
 
 def _is_brief(record: Dialogue, script: Set[Words]) -> bool:
-    """Return whether a short request, which has no number to work on, gets short answers in sentences."""
-    asked = WORD.findall(" ".join(word for words in _request_in(record, script) for word in words))
-    if record.has_steps or not 0 < len(asked) <= SHORT or any(word[0].isdigit() for word in asked):
+    """Return whether a short request, which has nothing to work on, gets short answers in sentences."""
+    asked = " ".join(word for words in _request_in(record, script) for word in words)
+    if record.has_steps or not 0 < len(WORD.findall(asked)) <= SHORT or _OPERAND.search(asked):
         return False
     return all(len(WORD.findall(text)) <= SHORT for text in _answers_in(record)) and any(_wordings_in(record))
 

@@ -22,6 +22,7 @@ from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.language.logit_tiles import summed_loss
 from raflora.worker.trainer.tasks.language.tokens import Labeled, Tokens
 from raflora.worker.trainer.tasks.task import IGNORE_INDEX
+from raflora.worker.trainer.tasks.withheld import TokenTexts
 
 _DRAWS = 3  # of each fact in a pass, and at most for each record
 
@@ -31,6 +32,7 @@ class Deck:
     """A site's flashcards, with the format in which its model is asked."""
 
     cards: Flashcards
+    tokenizer: Any
     tokens: Tokens
     asked: PromptFormat
     max_length: int
@@ -43,14 +45,21 @@ class Deck:
         return [(ids, labels) for ids, labels in drawn if len(ids) <= self.max_length]
 
     def _example(self, card: Flashcard, random: Random) -> Labeled:
-        question = self.cards.asked(card, self._rarity, random)
+        wording = self.cards.asked(card, self._rarity, random)
+        ids, labels = self._labeled(wording.question, card.answer)
+        if not wording.untrained:
+            return ids, labels
+        texts = TokenTexts(self.tokenizer, ids)
+        end = texts.text.rfind(card.answer) + card.answer.index(wording.untrained) + len(wording.untrained)
+        given = texts.tokens_between(end, end + 1).start
+        return ids, [IGNORE_INDEX] * given + list(labels[given:])
+
+    def _labeled(self, question: str, answer: str) -> Labeled:
         if not self.asked.chat:
             prompt = self.asked.full_template.replace("{prompt}", question)
-            return self.tokens.of_record(Instruction(prompt, card.answer), "a flashcard")
+            return self.tokens.of_record(Instruction(prompt, answer), "a flashcard")
         turns = [Message(each["role"], each["content"]) for each in self.asked.messages(question)]
-        chat = Conversation(
-            (*turns, Message(ASSISTANT, card.answer)), self.asked.defaults.tools, options={THINKING: False}
-        )
+        chat = Conversation((*turns, Message(ASSISTANT, answer)), self.asked.defaults.tools, options={THINKING: False})
         return self.tokens.of_record(chat, "a flashcard")
 
     def _rarity(self, word: str) -> int:
@@ -68,7 +77,7 @@ def deck_of(
     """Return the deck of a site that has cards."""
     if not (cards.facts and used and asked):
         return None
-    return Deck(cards, Tokens(tokenizer, model.folder), asked, used.max_length)
+    return Deck(cards, tokenizer, Tokens(tokenizer, model.folder), asked, used.max_length)
 
 
 class FlashcardStep(TrainerCallback):
