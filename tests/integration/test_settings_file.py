@@ -40,6 +40,7 @@ async def test_long_answers_are_trained_whole_and_a_patient_stays_on_one_side(si
     federation = config_of(Path("c"), adapter__target_modules=["q_proj"], **LANGUAGE, **ONE_STEP)
     async with serving(federation) as address:
         await work(config := site(records, f"coordinator.address={address}"), is_from_file=True)
+        await work(config, is_from_file=True)  # a restart within the process, which does not read the file again
     trained = read_history(config.state_dir).settings.data
     assert (trained.max_length > 300, trained.group_column) == (True, "patient_id")
     assert not has_choices_to_make(config), "a site that has trained keeps them"

@@ -33,6 +33,7 @@ from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
 from raflora.worker.agent.transport.retry import Clock, Retrier
 from raflora.worker.config import WorkerConfig, client_id_of
 from raflora.worker.distributed.accelerate_file import apply_launch_options
+from raflora.worker.site_state.chosen_settings import with_choices
 
 TrainerOf = Callable[[WorkerConfig], TrainerProcess]  # called once the effective site policy is known
 
@@ -68,7 +69,7 @@ async def work(
 
     With `is_from_file`, it first chooses the data settings that joining would have written.
     """
-    config, _ = apply_launch_options(with_policy_file(config))
+    config, _ = apply_launch_options(with_policy_file(with_choices(config)))
     check_fit(config)
     await asyncio.to_thread(delete_texts_before_opt_outs, config.state_dir, config.data)  # needs no coordinator
     retrier = Retrier(config.state_dir, clock)
@@ -76,7 +77,7 @@ async def work(
     make = trainer_of or partial(_trainer_of, trainer_command)
 
     async def work_as(admission: Admission) -> None:
-        settled = config
+        settled = with_choices(config)  # an earlier admission may have made them
         if is_from_file and has_choices_to_make(config):
             settled = await _unless_terminated(_with_defaults(admission, config, retrier))
         await _work_as(admission, settled, make(settled), clock)
