@@ -43,7 +43,8 @@ _AGAINST = _WITHDRAWN | frozenset(
     | {"invalid", "deleted", "removed", "excluded", "exclude", "retracted", "unapproved", "draft"}
     | {"withdraw", "withdrawal", "exclusion"}
 )
-_REFUSED = frozenset({"declined", "refused", "denied", "expired", "none"})  # of a consent
+_REFUSED = frozenset({"declined", "refused", "denied", "expired", "missing", "none"})  # of a consent
+_NEGATIONS = frozenset({"not", "no"})
 _NOTHING = frozenset({"", "-", "none", "n/a", "na", "never", "active"})
 _MARK = re.compile(r"x|[0-9]{1,4}([-/.][0-9]{1,4}){2}([ t].*)?")  # a cross, or the date of the event
 _AMOUNT = re.compile(r"-?(?![01](\.0+)?$)[0-9]{1,9}([.,][0-9]+)?")  # a longer number may be a timestamp
@@ -139,6 +140,15 @@ def _single_words(name: str) -> list[str]:
     return list(map(in_english, words))
 
 
+def _words_of_column(column: str) -> frozenset[str]:
+    """Return the words of a column's name. A consent that it refuses or negates counts as withdrawn."""
+    named = _words(column)
+    # Neither "consent (no/yes)" nor "consent no." negates.
+    is_negated = bool(_NEGATIONS.intersection(_single_words(column)[:-1])) and not named & _YES
+    is_withdrawn = named & _CONSENT and (is_negated or named & (_AGAINST | _REFUSED))
+    return named | {"withdrawn"} if is_withdrawn else named
+
+
 def _is_of_record(text: str) -> bool:
     """Return whether all words are a verdict's, unlike those of "order status" or "skip counting"."""
     return set(_single_words(text)) <= _OF_RECORD | _FOR | _AGAINST | _REFUSED | _STATES
@@ -150,7 +160,7 @@ def _check_unmarked(rows: Sequence[Row], column: str, ignored: Collection[str]) 
     if not any(words) or any(map(_AMOUNT.fullmatch, distinct)):
         return
     marks = {word for word in distinct if _suggests_invalid(column, word)}
-    if marks == distinct and not _words(column) & _WITHDRAWN and all(map(_MARK.fullmatch, marks)):
+    if marks == distinct and not _words_of_column(column) & _WITHDRAWN and all(map(_MARK.fullmatch, marks)):
         return  # every record has such a date, as of a withdrawal of money
     if marked := [row for row, word in zip(rows, words, strict=True) if word in marks]:
         flag = shlex.quote(f"data.ignore_columns={json.dumps([*ignored, column], ensure_ascii=False)}")
@@ -162,7 +172,7 @@ def _check_unmarked(rows: Sequence[Row], column: str, ignored: Collection[str]) 
 
 def _suggests_invalid(column: str, word: str) -> bool:
     """Return whether a cell may mark its record as not valid."""
-    named = _words(column)
+    named = _words_of_column(column)
     is_of_record = _is_of_record(column.rpartition(".")[2])
     is_denied = word in _NO or " ".join(_single_words(word)).startswith(("not ", "no "))
     said = _words(word) if len(_single_words(word)) <= _LONGEST_VERDICT else frozenset[str]()
@@ -174,7 +184,8 @@ def _suggests_invalid(column: str, word: str) -> bool:
         is_flag = is_of_record or bool(named & _WITHDRAWN) or _single_words(column)[0] in _AGAINST
         return says_so or (is_flag and bool(word in _YES or _MARK.fullmatch(word)))
     if named & _CONSENT:
-        return says_so or is_denied or bool(said & _REFUSED) or (is_of_record and not word)
+        is_negated = bool(said & _NEGATIONS) and not said & _YES
+        return says_so or is_denied or is_negated or bool(said & _REFUSED) or (is_of_record and not word)
     if named & _STATES:
         return says_so
     if _LIKED in named:
