@@ -86,6 +86,19 @@ def test_workers_that_are_started_separately_share_the_budget_of_their_data(tmp_
         set_up_ledger(earlier)
 
 
+def test_among_abandoned_folders_only_a_worker_that_has_spent_counts(tmp_path):
+    for number in range(8):
+        set_up_ledger(site(tmp_path, f"abandoned-{number}"))
+    running, new, second = (site(tmp_path, name) for name in "abc")
+    spend(running.state_dir, BUDGET, TASK, 500, "before")
+    set_up_ledger(running)
+    set_up_ledger(new)
+    assert [len(entries_in(tmp_path / name)) for name in ("a", "b", "abandoned-0")] == [1, 1, 0]
+    spend(second.state_dir, BUDGET, TASK, 500, "before")
+    with pytest.raises(ConfigError, match=f'add up; set privacy_ledger = "{running.state_dir / FILE}"'):
+        set_up_ledger(second)
+
+
 def test_a_count_has_the_noise_that_the_ledger_says_and_is_drawn_once_per_data(tmp_path):
     errors = []
     for number in range(40):

@@ -56,9 +56,11 @@ def set_up_ledger(config: WorkerConfig) -> None:
         with suppress(OSError):  # a service may have no home folder; its operator sets privacy_ledger
             _notes_of(data).mkdir(parents=True, exist_ok=True)
             fcntl.flock(held.enter_context((_notes_of(data) / "lock").open("ab")), fcntl.LOCK_EX)
-        if config.privacy_ledger is None and (other := worker_with_same_data(config)):
-            if entries_in(config.state_dir) and not is_same_ledger(config.state_dir, other.ledger.parent):
-                raise separate_budgets(other.ledger)
+        if config.privacy_ledger is None and entries_in(config.state_dir):
+            for each in _others(config):
+                if _has_entries(each.ledger) and not is_same_ledger(config.state_dir, each.ledger.parent):
+                    raise separate_budgets(each.ledger)
+        elif config.privacy_ledger is None and (other := worker_with_same_data(config)):
             share_ledger(config.state_dir, other.ledger)
             log.info("one privacy budget spans the workers with this data", ledger=str(other.ledger))
         with suppress(OSError, RafloraError):
@@ -66,8 +68,15 @@ def set_up_ledger(config: WorkerConfig) -> None:
 
 
 def worker_with_same_data(config: WorkerConfig) -> OtherWorker | None:
-    """Return another worker that has a budget on this data, unless it keeps that separate."""
-    return next(_others(config), None)
+    """Return another worker that has a budget on this data, unless it keeps that separate.
+
+    One that has spent some comes first, and then one that already shares this worker's ledger.
+    """
+    return max(
+        _others(config),
+        key=lambda other: (_has_entries(other.ledger), is_same_ledger(config.state_dir, other.ledger.parent)),
+        default=None,
+    )
 
 
 def separate_budgets(ledger: Path, whose: str = "privacy_ledger") -> ConfigError:
@@ -89,11 +98,18 @@ def is_same_ledger(state_dir: Path, other: Path) -> bool:
 def _others(config: WorkerConfig) -> Iterator[OtherWorker]:
     data = data_path(config)
     for file in sorted(_notes_of(data).glob("?" * 32)) if data else ():
-        with suppress(OSError, ValueError, KeyError, TypeError):
+        with suppress(OSError, ValueError, KeyError, TypeError, LedgerDamaged):
             note = json.loads(file.read_bytes())
             other = Path(note["state_dir"])
             if other != config.state_dir.resolve() and other.is_dir() and not note.get("is_separate"):
                 yield OtherWorker(ledger_file(other), note["opt_out"])
+
+
+def _has_entries(ledger: Path) -> bool:
+    try:
+        return bool(entries_in(ledger.parent))
+    except LedgerDamaged:  # it may have had any
+        return True
 
 
 def _notes_of(data: str) -> Path:
