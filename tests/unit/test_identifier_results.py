@@ -47,6 +47,19 @@ def test_a_stored_result_keeps_its_verdict(tmp_path, verdict):
     assert (verdict or "short test") in line
 
 
+def test_a_stored_pass_for_which_the_patterns_found_nothing_to_ask_is_not_fully_tested(tmp_path):
+    line = (
+        "No identifier was tested, because none was found that the adapter could give away. The search used patterns "
+        "alone, which miss most names and some numbers."
+    )
+    store(tmp_path, Verdict.CLEARED, line)
+    assert (has_passed(tmp_path, DIGEST), failed_tests(tmp_path, DIGEST)) == (False, [])
+    assert "not fully tested" in identifier_test_lines(tmp_path, DIGEST)[0]
+    known_to_base = Recitation(num_known_to_base=2)
+    record_identifier_test(tmp_path, DIGEST, known_to_base)
+    assert (known_to_base.line, has_passed(tmp_path, DIGEST)) == (line, True)
+
+
 def test_a_new_test_hides_no_stored_finding(tmp_path):
     store(tmp_path, Verdict.LEAKS)
     record_identifier_test(tmp_path, DIGEST, CLEAN)

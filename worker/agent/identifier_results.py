@@ -5,7 +5,7 @@ A later test may search for less, so it replaces no earlier one. A damaged file 
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime
 from pathlib import Path
 
@@ -21,6 +21,7 @@ _DAMAGED = ".damaged"
 _SHOWN_DIGITS = 12
 _AUDIT_FIRST = "Run `raflora audit` at each site before you share it."
 _OTHER_SITES = "Each other site must test its own records."
+_EMPTY_SEARCH = ("No identifier was tested", "The search used patterns")  # in a stored line
 _PASSES = (Verdict.CLEARED, Verdict.PASSED, Verdict.TOO_SMALL)
 _ALARMS = (Verdict.REVIEW, Verdict.LEAKS, Verdict.RECITES)  # ending with the worst
 
@@ -34,6 +35,7 @@ class _Result:
     num_unsure: int
     num_real_in_prompts: int  # only stored tests have any; they could not ask for these
     verdict: Verdict | None  # None: a stored test at the end of a run, which had no verdict
+    doubts_empty_search: bool = False  # a stored test passed even if the patterns alone had found nothing to ask for
 
     @property
     def amounts(self) -> tuple[int, ...]:
@@ -58,7 +60,8 @@ _RESULTS = TypeAdapter(list[_Result])
 def record_identifier_test(state_dir: Path, digest: str, found: Recitation) -> None:
     """Add a result to those of the weights with this SHA-256."""
     counts = (found.num_given_away, found.num_unsure, 0)
-    _add(state_dir, digest, _Result(_today(), found.line, found.verdict is Verdict.CLEARED, *counts, found.verdict))
+    result = _Result(_today(), found.line, found.verdict is Verdict.CLEARED, *counts, found.verdict)
+    _add(state_dir, digest, replace(result, doubts_empty_search=True))
 
 
 def record_verdict(state_dir: Path, digest: str, verdict: Verdict) -> None:
@@ -129,11 +132,16 @@ def _beyond(latest: _Result, results: Sequence[_Result]) -> list[_Result]:
 def _results_in(path: Path) -> list[_Result] | None:
     """Return a file's results, or None if it is damaged."""
     try:
-        return _RESULTS.validate_json(path.read_bytes()) or None
+        return [*map(_by_current_rules, _RESULTS.validate_json(path.read_bytes()))] or None
     except FileNotFoundError:
         return []
     except OSError, ValueError:
         return None
+
+
+def _by_current_rules(result: _Result) -> _Result:
+    is_empty = not result.doubts_empty_search and all(words in result.line for words in _EMPTY_SEARCH)
+    return replace(result, is_clean=False, verdict=Verdict.INCOMPLETE) if is_empty and result.has_passed else result
 
 
 def _path_for(state_dir: Path, digest: str) -> Path:
