@@ -49,6 +49,9 @@ _HOW = (
     "a site reports a passed `raflora audit` when its worker next starts, and with a privacy budget only if it sets "
     "policy.may_send_clearance"
 )
+_OTHER_SITES_UNKNOWN = (
+    "a site does not learn whether the other sites have cleared the global adapter; the operator's export records that"
+)
 _SHOWN_DIGITS = 12
 
 
@@ -179,7 +182,7 @@ def _words_on(origin: Origin) -> Counter[str]:
 
 
 def _missing_tests(origin: Origin, source: Source | None) -> Iterator[Finding]:
-    """A model that writes text needs a pass at every site that it knows of, and a site's own model at that site."""
+    """A model that writes text needs a known pass at all of its sites, and a site's own model at that site."""
     writes_text = task_spec(origin.task).writes_text
     counts = _words_on(origin) if writes_text else Counter()
     needs_own_test = source and (origin.is_site_model or (origin.site_adapter and writes_text))
@@ -190,6 +193,8 @@ def _missing_tests(origin: Origin, source: Source | None) -> Iterator[Finding]:
     elif source and needs_own_test and not _has_passed_here(origin, source):
         command = f"raflora audit {source.owner or 'STATE_DIR'} --adapter {source.folder}"
         yield Finding("untested", f"{_named(source.digest)} have passed no test; run `{command}`")
+    elif writes_text and not counts and origin.site_adapter not in ("", "alone"):
+        yield Finding("untested", _OTHER_SITES_UNKNOWN)
 
 
 def _has_passed_here(origin: Origin, source: Source | None) -> bool:

@@ -86,7 +86,9 @@ async def test_a_site_that_sets_nothing_trains_no_number_and_clears_the_global_a
     assert re.search("note: audit .*: no identifiers given away", await run("export", "shared", "--from", "a/adapter"))
     report = await run("audit", "a")
     assert re.search(f"Tested on .*: the global adapter of round 1, SHA-256 {digest}", report)
-    await run("init", "next", "--from-adapter", "shared")
+    for copy in ("a/adapter", "shared"):
+        assert "whether the other sites have cleared" in await run("init", "next", "--from-adapter", copy, code=1)
+    await run("init", "next", "--from-adapter", "shared", "--accept=untested")
     assert digest_of_file(Path("operator/adapter_model.safetensors")) == digest, "although the site trains rank 2"
     assert "one word on the global adapter" in " ".join(consent.split())
     assert [each["words"] for each in read_entries(Path("a"))[0] if each["kind"] == "clearance"] == ["cleared"]
