@@ -397,6 +397,7 @@ class Evaluated:
     losses: tuple[float, ...] = ()  # like `outcomes`; their mean is the loss per token
     retention: Retention | None = None
     right_answers: tuple[float, ...] = ()  # with `losses`: 1 for each record whose tokens are all right
+    range_counts: tuple[int, ...] = ()  # with `outcomes`: a regression's records in each quarter of its range
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ import pytest
 from coordinators import serving
 from exporting import printed_lines
 from peft import LoraConfig, get_peft_model
-from task_cases import CASES
+from task_cases import CASES, text
 from tiny_models import FOREIGN_END, FOREIGN_TEMPLATE, tiny_llama
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -144,3 +144,25 @@ async def test_dpo_follows_the_initial_adapter_as_its_reference_and_its_chat_tem
     tokens = stock["model"].generate(**prompt, max_new_tokens=4)[0, prompt["input_ids"].shape[1] :]
     for export in (load("adapter", model=model, max_new_tokens=4), load("merged", max_new_tokens=4)):
         assert export.predict("How many?").text == stock["tokenizer"].decode(tokens, skip_special_tokens=True)
+
+
+@pytest.mark.parametrize(("num_tenths", "kept"), [(5, "together"), (10, "home")])
+async def test_a_regression_site_with_a_part_of_the_range_keeps_the_global_adapter(
+    num_tenths: int, kept: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    model = str(CASES["regression"].save(tmp_path / "model"))
+    with socket.create_server(("", 0)) as probe:
+        flags = ["--name", "localhost", "--port", str(probe.getsockname()[1]), "--no-secure-aggregation"]
+    await run(capsys, "init", "fed", "--model", model, "--task", "regression", "--labels", "days=0..10", *flags)
+    data = tmp_path / "a.csv"
+    for file, numbers in ((data, range(40)), (tmp_path / "test.csv", range(40, 80))):
+        file.write_text("text,days\n" + "".join(f"{text(n)},{n % num_tenths}\n" for n in numbers))
+    short = ("rounds.num_rounds=1", "rounds.min_clients=1", "rounds.quorum=1", "training.local_steps=2")
+    async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=short)):
+        token = (await run(capsys, "site", "add", "a", "--folder", "fed")).strip()
+        file = await ensure_settings(JoinOptions(token, data, model, rank=4, yes=True), ["data.test=test.csv"])
+        await work(settings_of(WorkerConfig, file))
+    gain = json.loads((tmp_path / "a/home/gain.json").read_text())
+    is_explained = "a quarter of the target's range" in gain["sentence"]
+    assert (gain["num_records"], gain["kept"], is_explained) == (40, kept, kept == "together")

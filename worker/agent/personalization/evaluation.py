@@ -8,6 +8,7 @@ from raflora.worker.agent.personalization.resumable_run import DTYPE
 from raflora.worker.agent.personalization.runner import Runner
 from raflora.worker.agent.personalization.selection import (
     FEW_RECORDS,
+    MIN_CLEAR_VALUES,
     Outcomes,
     Personalization,
     is_better_baseline,
@@ -67,9 +68,15 @@ class CandidateEvaluator:
         """The per-record outcomes of all candidates evaluated so far."""
         outcomes = self._measured()
         if self.model is None:
-            return replace(outcomes, kept=Kept.TOGETHER) if self._context.unmeasured_classes else outcomes
+            is_unmeasured = self._context.unmeasured_classes or self.lacks_part_of_range
+            return replace(outcomes, kept=Kept.TOGETHER) if is_unmeasured else outcomes
         made_by = self.model.personalization if self._is_finished(Kept.HOME) else outcomes.personalization
         return replace(outcomes, kept=self.model.kept, personalization=made_by)
+
+    @property
+    def lacks_part_of_range(self) -> bool:
+        """Whether a regression has too few test records in some quarter of its range to see a loss there."""
+        return any(count < MIN_CLEAR_VALUES for found in self._found.values() for count in found.range_counts)
 
     def _is_finished(self, kept: Kept) -> bool:
         return self.model is not None and self.model.kept is kept

@@ -23,6 +23,10 @@ CUSTOM_SCRIPT_HINT = (
     'with home = "afterwards" in its settings this site\'s own code also makes an adapter of its own, and is told what '
     "the federation gained it: start it once more, while the coordinator still answers"
 )
+PARTIAL_RANGE = (
+    "This site keeps the global adapter: it has too few test records in a quarter of the target's range to see whether "
+    "another model still predicts such values."
+)
 DEFERRED = (
     "To see the gain over training alone, run `raflora personalize STATE_DIR`, which takes about as long as all rounds."
 )

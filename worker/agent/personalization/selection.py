@@ -1,7 +1,8 @@
 """Selection of the adapter that a site keeps: the global or the personalized one.
 
 A site's model gives up only what the site can measure. So it is never the local-only adapter, which knows nothing of
-the other sites, and it is the global one unless the site's test records can show a loss on every class.
+the other sites, and it is the global one unless the site's test records can show a loss on every class, or in
+every quarter of a regression's range.
 
 The personalized adapter is the fine-tuned one, or the one with the site's class prior if that scores higher.
 

@@ -28,6 +28,7 @@ from raflora.worker.agent.personalization.local_pass.plan import Choice
 from raflora.worker.agent.personalization.local_pass.report import WARM_START, gain_of
 from raflora.worker.agent.personalization.messages import (
     DEFERRED,
+    PARTIAL_RANGE,
     first_sentence,
     gain_sentence,
     rare_classes_note,
@@ -129,6 +130,7 @@ class CandidateTraining:
         result = self._evaluator.result_of(gain.kept)
         note = rare_classes_note(result, names) if result is not None and is_measured else ""
         note += unmeasured_note(context.unmeasured_classes, len(names)) * (gain.kept is Kept.TOGETHER)
+        note += f" {PARTIAL_RANGE}" * (gain.kept is Kept.TOGETHER and self._evaluator.lacks_part_of_range)
         is_deferred = is_measured and not context.compares
         lacking = tuple(name for name, count in zip(names, context.class_counts, strict=False) if not count)
         sentence = gain.sentence + note + f" {DEFERRED}" * is_deferred

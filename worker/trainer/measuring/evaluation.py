@@ -222,6 +222,7 @@ def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace
         metric=found.metric,
         missed_classes=found.missed_classes,
         record_weight=found.record_weight,
+        range_counts=found.range_counts,
     )
 
 

@@ -31,6 +31,7 @@ class RecordScores:
     others: dict[str, float] = field(default_factory=dict)  # figures that qualify the metric
     missed_classes: tuple[int, ...] = ()  # the classes or entity types that occur but are never found
     record_weight: float = 0.0  # how far one case of the rarest class moves the sum of the scores; 0: not known
+    range_counts: tuple[int, ...] = ()  # of a regression: the records in each quarter of its range
 
 
 def linearized(numerators: Numbers, denominators: Numbers) -> Numbers:

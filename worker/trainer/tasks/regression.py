@@ -16,6 +16,8 @@ from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.record_scores import RecordScores, linearized
 from raflora.worker.trainer.tasks.trainers import ExampleLossTrainer
 
+_QUARTERS = (-np.inf, -1, 0, 1, np.inf)  # of the range, in standard units
+
 
 def regression_metrics(true: Numbers, predicted: Numbers) -> dict[str, float]:
     """Return MAE, RMSE and, if it is defined, R², with the moments from which it follows for several sites."""
@@ -44,7 +46,8 @@ class _Regression(ScoredTask):
         """Score by R², which ranks adapters as the RMSE does."""
         true, predicted = _columns(prediction)
         spread = (true - true.mean()) ** 2 if np.ptp(true) else np.ones_like(true)
-        return RecordScores("r2", 1 - linearized((true - predicted)[:, None] ** 2, spread[:, None]))
+        scores = 1 - linearized((true - predicted)[:, None] ** 2, spread[:, None])
+        return RecordScores("r2", scores, range_counts=tuple(np.histogram(true, _QUARTERS)[0].tolist()))
 
     def scores(self, logits: Any) -> Numbers:
         """See HeadTask. The head of an export predicts in the target's own units."""
