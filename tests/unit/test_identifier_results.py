@@ -7,6 +7,7 @@ import pytest
 
 from raflora.common.reports.leakage import Verdict
 from raflora.worker.agent.identifier_results import (
+    carry_failures,
     failed_tests,
     has_passed,
     identifier_test_lines,
@@ -112,3 +113,13 @@ def test_a_damaged_result_counts_as_failed_and_is_kept(tmp_path, content):
     assert kept.read_text() == content
     kept.unlink()
     assert has_passed(tmp_path, DIGEST)
+
+
+def test_other_bytes_of_an_adapter_get_its_failures_and_none_of_its_passes(tmp_path):
+    record_identifier_test(tmp_path, DIGEST, UNSURE)
+    record_identifier_test(tmp_path, DIGEST, CLEAN)
+    carry_failures(tmp_path, old=DIGEST, new="settled")
+    assert (failed_tests(tmp_path, "settled"), has_passed(tmp_path, "settled")) == ([], False)
+    (tmp_path / f"identifier-tests/{DIGEST}.json").write_text("[{")
+    carry_failures(tmp_path, old=DIGEST, new="damaged")
+    assert "counts as failed" in failed_tests(tmp_path, "damaged")[0]

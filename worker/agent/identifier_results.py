@@ -69,17 +69,22 @@ def record_verdict(state_dir: Path, digest: str, verdict: Verdict) -> None:
     _add(state_dir, digest, _Result(_today(), "", True, 0, 0, 0, verdict))
 
 
-def failed_tests(state_dir: Path, digest: str) -> list[str]:
-    """Return in words the tests that the weights with this SHA-256 have failed.
+def carry_failures(state_dir: Path, *, old: str, new: str) -> None:
+    """Give the weights with the SHA-256 `new` the failed tests of `old`, which are the same adapter in other bytes."""
+    path = _path_for(state_dir, old)
+    results = _results_in(path)
+    if results is None or path.with_suffix(_DAMAGED).exists():
+        write_durably(_path_for(state_dir, new).with_suffix(_DAMAGED), b"")
+    for one in _alarms_among(results or ()):
+        _add(state_dir, new, one)
 
-    A later pass settles only a call for review, since `--keep` is the answer to that.
-    """
+
+def failed_tests(state_dir: Path, digest: str) -> list[str]:
+    """Return in words the tests that the weights with this SHA-256 have failed."""
     path = _path_for(state_dir, digest)
     results = _results_in(path)
     damaged = [path] * (results is None) + [aside for aside in [path.with_suffix(_DAMAGED)] if aside.exists()]
-    alarms = [one for one in results or () if any(one.amounts[:3])]
-    if results and results[-1].has_passed:
-        alarms = [one for one in alarms if one.num_given_away or one.verdict is Verdict.LEAKS]
+    alarms = _alarms_among(results or ())
     return [
         *(f"a test result is damaged, and counts as failed; repeat the audit, and delete {each}" for each in damaged),
         *(one.text for one in (_beyond(alarms[-1], alarms) if alarms else ())),
@@ -110,6 +115,14 @@ def identifier_test_lines(state_dir: Path, digest: str) -> list[str]:
     level = "note" if latest.has_passed else "warning"
     tested = f"Tested: SHA-256 {digest[:_SHOWN_DIGITS]}."
     return [f"{level}: {latest.text} {tested} {_OTHER_SITES if audits else _AUDIT_FIRST}"]
+
+
+def _alarms_among(results: Sequence[_Result]) -> list[_Result]:
+    """A later pass settles only a call for review, since `--keep` is the answer to that."""
+    alarms = [one for one in results if any(one.amounts[:3])]
+    if results and results[-1].has_passed:
+        return [one for one in alarms if one.num_given_away or one.verdict is Verdict.LEAKS]
+    return alarms
 
 
 def _add(state_dir: Path, digest: str, new: _Result) -> None:

@@ -28,7 +28,7 @@ from raflora.worker.adapter_files.peft_format import WEIGHTS_FILE
 from raflora.worker.agent.context import JoinTerms, WorkerContext
 from raflora.worker.agent.final_adapter import fetch_result, read_result
 from raflora.worker.agent.identifier_check import check_global_adapter, log_untested
-from raflora.worker.agent.identifier_results import clearance_of
+from raflora.worker.agent.identifier_results import carry_failures, clearance_of, failed_tests
 from raflora.worker.agent.messages import FinalAdapter, PollResult
 from raflora.worker.agent.notices import send_clearance, send_retention
 from raflora.worker.agent.personalization.answer_page import write_answer_page
@@ -226,8 +226,21 @@ class SiteCopy:
             # The settings or the base model's folder may have changed since this adapter was trained.
             contents = replace(contents, preprocessing=earlier.preprocessing or self._loaded.preprocessing)
             contents = replace(contents, prompting=earlier) if earlier.answer_ends else contents
+        if earlier and earlier.round == contents.round:
+            _keep_failures(folder, contents, past)
         write_personalized(folder, contents, past)
         return folder
+
+
+def _keep_failures(folder: Path, contents: ExportContents, past: TrainingHistory) -> None:
+    """Pass the copy's failed tests on to the bytes that will replace it, first, so that no crash can lose them."""
+    state_dir = folder.parent
+    weights = folder / WEIGHTS_FILE
+    if weights.is_file() and failed_tests(state_dir, old := digest_of_file(weights)):
+        trial = state_dir / _WHOLE / GLOBAL_COPY
+        write_personalized(trial, contents, past)
+        if (new := digest_of_file(trial / WEIGHTS_FILE)) != old:
+            carry_failures(state_dir, old=old, new=new)
 
 
 def _claim_folder(state_dir: Path, manifest_digest: str) -> Path:
