@@ -39,8 +39,8 @@ GAIN = (
     "and the four losses. The coordinator can read these even with secure aggregation"
 )
 CLEARANCE = (
-    "at the end, one word on the global adapter: whether it has passed or failed the site's own leakage test, or may "
-    "hold a person who has since opted out"
+    "at the end, one word on the global adapter: whether it has passed or failed the site's own leakage test; and "
+    "at once, if it may hold a person who has since opted out"
 )
 RETENTION = (
     "at the end, for a chat model: how many built-in general questions the base model and the global adapter get "

@@ -66,6 +66,7 @@ def evolve(state: State, event: events.Event) -> State:  # noqa: C901, PLR0912 -
             return state.with_client(replace(state.clients[client_id], gain=gain))
         case ClearanceReported(client_id, number, clearance):
             client = state.clients[client_id]
+            state = replace(state, num_clearances=state.num_clearances + 1)
             return state.with_client(replace(client, clearances={**client.clearances, number: clearance}))
         case RetentionReported():
             return replace(state, retention=event)

@@ -188,6 +188,7 @@ class State:
     replica: ReplicaRecord | None = None  # of the global adapter, unless that is the initial one or a rollback's
     retention: RetentionReported | None = None
     is_stopped: bool = False  # by an operator; an open round and what follows the last one may still be under way
+    num_clearances: int = 0  # reported so far, which shows a new one without a look at every client
 
     @property
     def known_rules(self) -> Rules:

@@ -13,7 +13,7 @@ from math import inf
 from typing import Any
 
 from raflora.common.errors import InvalidRequest, StaleRound, StaleSlice, UnknownTask, UpdateConflict
-from raflora.common.reports.clearance import REPORTED, UNTESTED
+from raflora.common.reports.clearance import REPORTED, UNTESTED, WITHDRAWN
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import (
     AdapterPublished,
@@ -294,11 +294,13 @@ def _report_retention(state: State, request: ReportRetention, _now: float) -> De
 
 
 def _report_clearance(state: State, request: ReportClearance, _now: float) -> Decision:
-    earlier = known_client(state, request.client_id).clearances.get(request.round, UNTESTED)
+    earlier = known_client(state, request.client_id).clearances
     if request.clearance not in REPORTED:
         found = f"client {request.client_id!r}: clearance {request.clearance[:20]!r}"
         raise InvalidRequest(f"{found}; one of {', '.join(REPORTED)} is expected")
-    if request.round != state.result_round or request.clearance == earlier:
+    is_news = request.round == state.result_round and request.clearance != earlier.get(request.round, UNTESTED)
+    is_first_opt_out = request.clearance == WITHDRAWN and WITHDRAWN not in earlier.values()  # it holds for all rounds
+    if not (is_news or is_first_opt_out):
         return NOTHING
     return Outcome.ACCEPTED, (ClearanceReported(request.client_id, request.round, request.clearance),)
 

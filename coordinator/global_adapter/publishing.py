@@ -283,9 +283,8 @@ class Publisher:
     def _records(self) -> tuple[object, ...]:
         """What changes an adapter's privacy record. It is empty until anything has."""
         state = self._context.engine.state
-        count = len(state.audits) + len(state.retrainings) + self._removals
-        clients = state.clients.items() if state.has_finished else ()  # a large cohort changes the state often
-        return (*[count] * bool(count), *((name, each.clearances) for name, each in clients if each.clearances))
+        count = len(state.audits) + len(state.retrainings) + state.num_clearances + self._removals
+        return (count,) * bool(count)
 
     @property
     def _newest(self) -> _Version:

@@ -9,6 +9,7 @@ import re
 import shutil
 import socket
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -20,9 +21,14 @@ from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
 from raflora.cli.results.origin import read_origin
 from raflora.cli.results.privacy_section import withdrawn_inside
+from raflora.cli.run.coordinator import _export
 from raflora.cli.support.roles import settings_of
+from raflora.common.reports.leakage import Verdict
+from raflora.common.system.digests import digest_of_file
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.worker.adapter_files.peft_format import WEIGHTS_FILE
 from raflora.worker.agent.guard.policy import PolicyRefused
+from raflora.worker.agent.identifier_results import record_verdict
 from raflora.worker.agent.privacy.spending import check_budget_is_kept
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
@@ -35,6 +41,7 @@ LAST = "--round=0"
 OPERATOR = ("--identity", "fed/operator")
 JSON = ("--format", "json")
 WIDTH = 192
+ALONE = ("rounds.num_rounds=1", "rounds.min_clients=1", "rounds.quorum=1")
 
 
 @pytest.fixture
@@ -246,3 +253,52 @@ async def test_an_opt_out_counts_from_the_next_round_and_a_finished_federation_c
         await asyncio.gather(work(a), work(b))
         assert "in round 1, at 2 of 2 sites" in await run("audit", "--all-sites", *OPERATOR, code=1)
     assert (stored(config).history, stored(config).phase) == (evaluated, "finished")
+
+
+async def test_a_failed_audit_outlasts_other_bytes_of_its_round_and_a_warm_start(run, monkeypatch, tmp_path):
+    async with serving(await founded(run, settings=ALONE)):
+        await work(a := await joined(run, "a"))
+        weights = Path("a/adapter", WEIGHTS_FILE)
+        exact = weights.read_bytes()
+        weights.write_bytes(exact[:-4] + bytes(4))  # release 0.12 stored rounded weights
+        record_verdict(Path("a"), digest_of_file(weights), Verdict.LEAKS)
+        await work(a)
+        assert weights.read_bytes() == exact
+        assert "--accept leakage" in await run("export", "copy", "--from", "a/adapter", code=1)
+        await run("export", "first", "--accept=leakage", *OPERATOR)
+
+    Path("heir").mkdir()
+    monkeypatch.chdir("heir")
+    config = await founded(run, ["--from-adapter", str(tmp_path / "first"), "--accept=leakage"], ALONE)
+    shutil.copytree(tmp_path / "m", "m", dirs_exist_ok=True)  # the same base model
+    async with serving(config, on_published=partial(_export, Path("fed/adapter"))):
+        await work(await joined(run, "b"))
+        for source in (OPERATOR, ("--from", "fed/adapter"), ("--from", "b/adapter")):
+            assert "are made from, failed a leakage test" in await run("export", "second", *source, code=1)
+
+
+@pytest.mark.parametrize("may_send", [True, False])
+async def test_the_operator_learns_of_an_opt_out_before_the_end(may_send, run):
+    config = await founded(run, settings=["rounds.num_rounds=12"])
+    listed = Path("opt-outs.txt").absolute()
+    listed.write_text("")
+    own = f'data.opt_out="{listed}"', "data.opt_out_may_match_nobody=true"
+    published = asyncio.Event()
+    loop = asyncio.get_running_loop()
+
+    def export(adapter):
+        _export(Path("fed/adapter"), adapter)
+        if adapter.round == 1 and not listed.read_text():
+            listed.write_text("\n".join(map(str, range(30))))
+        if adapter.round == 3:
+            loop.call_soon_threadsafe(published.set)
+
+    async with serving(config, on_published=export):
+        sites = await joined(run, "a", [*own, f"policy.may_send_clearance={may_send}".lower()]), await joined(run, "b")
+        workers = [asyncio.create_task(work(site)) for site in sites]
+        await published.wait()
+        for worker in workers:
+            worker.cancel()
+        await asyncio.wait(workers)
+        said = await run("export", "early", *OPERATOR, code=int(may_send))
+    assert ("may hold a person who has opted out" in said, stored(config).has_finished) == (may_send, False)

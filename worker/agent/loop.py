@@ -44,6 +44,7 @@ from raflora.common.errors import (
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import WireDtype
 from raflora.common.modes import Protection, TrainedParts
+from raflora.common.reports.clearance import WITHDRAWN
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.quantities import HEAD_STATISTICS, QUANTITIES
@@ -86,6 +87,7 @@ from raflora.worker.agent.messages import (
 from raflora.worker.agent.momentum_store import MOMENTUM
 from raflora.worker.agent.personalization.gain import result_table
 from raflora.worker.agent.personalization.scheduler import PersonalizationScheduler
+from raflora.worker.agent.personalization.site_model import may_hold_opt_outs
 from raflora.worker.agent.privacy.counts import NoisedCounts, has_noised_counts, noised_counts
 from raflora.worker.agent.privacy.disclosure import claim_of, reported_examples, reported_speed
 from raflora.worker.agent.privacy.ledger import unit_of
@@ -195,6 +197,7 @@ class Agent:
                 settled, loaded = await self._load(handshake)
             terms = await self._join(handshake, settled, loaded)
             await self._personalization.joined(terms, loaded, self._opt_outs)
+            await self._report_opt_outs(terms)
             try:
                 await self._serve(terms, loaded)
                 return
@@ -373,6 +376,15 @@ class Agent:
         for warning in joined.warnings:
             log.warning("the coordinator warns", why=warning)
         self._log_status(joined.status_sentence)
+
+    async def _report_opt_outs(self, terms: JoinTerms) -> None:
+        """Tell the operator at once if the adapter may hold a person who has opted out. That holds for every round."""
+        config = self._context.config
+        if terms.sends_clearance and await asyncio.to_thread(may_hold_opt_outs, config.state_dir, config.data):
+            try:
+                await notices.send_clearance(self._context, 0, WITHDRAWN)
+            except RafloraError as error:
+                log.warning("the operator was not told of an opt-out; start the worker again", why=str(error))
 
     async def _serve(self, terms: JoinTerms, loaded: Loaded) -> None:
         """Run tasks one at a time. Raises UnknownClient when the coordinator no longer knows this client."""
