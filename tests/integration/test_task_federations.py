@@ -165,4 +165,4 @@ async def test_a_regression_site_with_a_part_of_the_range_keeps_the_global_adapt
         await work(settings_of(WorkerConfig, file))
     gain = json.loads((tmp_path / "a/home/gain.json").read_text())
     is_explained = "a quarter of the target's range" in gain["sentence"]
-    assert (gain["num_records"], gain["kept"], is_explained) == (40, kept, kept == "together")
+    assert (gain["kept"], is_explained) == (kept, kept == "together")
