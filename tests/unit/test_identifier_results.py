@@ -7,6 +7,7 @@ import pytest
 
 from raflora.common.reports.leakage import Verdict
 from raflora.worker.agent.identifier_results import (
+    carry_failures,
     failed_tests,
     has_passed,
     identifier_test_lines,
@@ -45,6 +46,19 @@ def test_a_stored_result_keeps_its_verdict(tmp_path, verdict):
     (line,) = identifier_test_lines(tmp_path, DIGEST)
     assert line.startswith("note: " if verdict in (Verdict.CLEARED, Verdict.PASSED, Verdict.TOO_SMALL) else "warning: ")
     assert (verdict or "short test") in line
+
+
+def test_a_stored_pass_for_which_the_patterns_found_nothing_to_ask_is_not_fully_tested(tmp_path):
+    line = (
+        "No identifier was tested, because none was found that the adapter could give away. The search used patterns "
+        "alone, which miss most names and some numbers."
+    )
+    store(tmp_path, Verdict.CLEARED, line)
+    assert (has_passed(tmp_path, DIGEST), failed_tests(tmp_path, DIGEST)) == (False, [])
+    assert "not fully tested" in identifier_test_lines(tmp_path, DIGEST)[0]
+    known_to_base = Recitation(num_known_to_base=2)
+    record_identifier_test(tmp_path, DIGEST, known_to_base)
+    assert (known_to_base.line, has_passed(tmp_path, DIGEST)) == (line, True)
 
 
 def test_a_new_test_hides_no_stored_finding(tmp_path):
@@ -99,3 +113,13 @@ def test_a_damaged_result_counts_as_failed_and_is_kept(tmp_path, content):
     assert kept.read_text() == content
     kept.unlink()
     assert has_passed(tmp_path, DIGEST)
+
+
+def test_other_bytes_of_an_adapter_get_its_failures_and_none_of_its_passes(tmp_path):
+    record_identifier_test(tmp_path, DIGEST, UNSURE)
+    record_identifier_test(tmp_path, DIGEST, CLEAN)
+    carry_failures(tmp_path, old=DIGEST, new="settled")
+    assert (failed_tests(tmp_path, "settled"), has_passed(tmp_path, "settled")) == ([], False)
+    (tmp_path / f"identifier-tests/{DIGEST}.json").write_text("[{")
+    carry_failures(tmp_path, old=DIGEST, new="damaged")
+    assert "counts as failed" in failed_tests(tmp_path, "damaged")[0]
