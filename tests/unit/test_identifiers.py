@@ -281,3 +281,17 @@ def test_any_json_keeps_its_shape(value, is_ascii):
 def test_a_replacement_changes_only_letters_and_digits(pieces):
     text = "".join(pieces)
     assert re.sub(r"\w+", "w", clean_text(text)) == re.sub(r"\w+", "w", text)
+
+
+@pytest.mark.parametrize(
+    ("text", "value", "label"),
+    [
+        ("The Okonkwo family has HIV.", "Okonkwo", "private_person"),
+        ("Cancer was found in Okonkwo.", "Okonkwo", "private_person"),
+        ("Cancer was found in Clare Hall.", "Clare Hall", "private_person"),
+        ("The door code is 482133.", "482133", "secret"),
+        ("Citizen code RSSMRA85T10A562S", "RSSMRA85T10A562S", "account_number"),
+    ],
+)
+def test_the_word_before_a_value_does_not_overrule_a_sure_classifier(text, value, label):
+    assert [found for found, _ in found_in(text, marked=[(value, label, 0.999)])] == [value]

@@ -15,7 +15,6 @@ from raflora.worker.deidentification.labels import Prediction
 from raflora.worker.deidentification.lexicon import DEFAULT_LOCALE, Lexicon, lexicon_of
 from raflora.worker.deidentification.mentions import is_used_as_name, mentions_of
 from raflora.worker.deidentification.names import (
-    is_full_name,
     labeled_names,
     may_name_a_thing,
     name_parts,
@@ -84,8 +83,7 @@ def find_identifiers(
         if " " in text[each.start : each.end] or is_used_as_name(text, each.start, each.end, lexicon, is_own=True):
             guessed.append(each)
     certain = (each for each in predicted_findings(words, predictions, SURE, lexicon) if each in guessed)
-    full_names = (each for each in certain if is_full_name(text[each.start : each.end]))
-    sure = unkept([*stated, *full_names, *_persons_among(text, guessed, lexicon)])
+    sure = unkept([*stated, *certain, *_persons_among(text, guessed)])
     found = unkept([*stated, *guessed]) if sure or known or speaks_of_somebody(text) else []
     found = [part for each in found for part in _separate_numbers(text, each, lone)]
     found += repeats(found)
@@ -129,10 +127,10 @@ def _dated(text: str, findings: Iterable[Finding]) -> Iterator[Finding]:
             yield each
 
 
-def _persons_among(text: str, guessed: Sequence[Finding], lexicon: Lexicon) -> list[Finding]:
+def _persons_among(text: str, guessed: Sequence[Finding]) -> list[Finding]:
     """Return the findings that show a person by themselves. A name that may be a thing's in one place may be in all."""
     names = [each for each in guessed if each.kind is Kind.NAME]
-    things = [text[each.start : each.end] for each in names if may_name_a_thing(text, each.start, each.end, lexicon)]
+    things = [text[each.start : each.end] for each in names if may_name_a_thing(text, each.start, each.end)]
     words = {word for thing in things for word in thing.split()}
     return [each for each in guessed if words.isdisjoint(text[each.start : each.end].split())]
 

@@ -9,7 +9,7 @@ from raflora.worker.deidentification.findings import UNSPACED, WORD, Finding, Ki
 from raflora.worker.deidentification.lexicon import Lexicon
 from raflora.worker.deidentification.patterns import CAPITALIZED, NAME_PART, PARTICLES
 from raflora.worker.deidentification.phrases import Words
-from raflora.worker.deidentification.word_lists import ALSO_NAMES, FUNCTION_WORDS, GREETED_NAMES, ORGANIZATIONS
+from raflora.worker.deidentification.word_lists import ALSO_NAMES, FUNCTION_WORDS, GREETED_NAMES, ORGANIZATIONS, PLACES
 
 _TITLE_WORDS = """
     mr mrs ms miss mx dr prof doctor sir madam jr sr md phd rn herr herrn hr frau fr med dent univ dipl mme mlle
@@ -48,10 +48,10 @@ _INTRODUCTION = re.compile(
 _LOWER_PARTS = re.compile(
     r"(?: [^\W\d_]{2,30}(?:[-'][^\W\d_]{2,30})?){1,3}?(?= ?(?:[-,.;!(\n\d]|$)| (?:here|and|from|my)\b)"
 )
-_BEFORE_A_THING = re.compile(
-    rf"\b(?:(?i:the|near|in|at)[ \[](?:{CAPITALIZED} (?:of )?){{0,3}}|(?:St\.?|Saint|San|Santa|Sankt) )$"
-)
-_NEXT_CAPITALIZED = re.compile(rf" (?:of )?({CAPITALIZED})\b(?!:)")
+_BEFORE_A_PLACE = re.compile(r"\b(?:the|near|in|at)[ \[]$", re.IGNORECASE)
+_IN_A_TITLE = re.compile(rf"(?:\b(?:St\.?|Saint|San|Santa|Sankt) |[a-z] The (?:{CAPITALIZED} (?:of )?){{0,3}})$")
+_WORDS_BEFORE = re.compile(rf"(?:{CAPITALIZED} ){{1,3}}$")
+_WORDS_AFTER = re.compile(rf"(?: {CAPITALIZED}\b(?!:)){{1,3}}")
 _GREETING = re.compile(r"\b(?:dear|hi|hello|thanks|thank you|sorry|sure|welcome|regards),? $", re.IGNORECASE)
 _LOOK_BACK = 12  # characters
 _MOST_WORDS = 6  # of a name with its titles
@@ -105,21 +105,20 @@ def is_place(text: str, end: int) -> bool:
     return _PLACE.match(text, end) is not None
 
 
-def may_name_a_thing(text: str, start: int, end: int, lexicon: Lexicon) -> bool:
-    """Return whether a supposed name may be a place's or a title: it follows "the" or "near", or is in a longer one.
+def may_name_a_thing(text: str, start: int, end: int) -> bool:
+    """Return whether a supposed name is a saint's, is in a title, or runs up to a word for a place or a company.
 
-    A surname that is nothing else, an initial and a person's role rule that out.
+    Many of those are surnames too, so two words such as "Clare Hall" must also follow "near", "in", "at" or "the".
     """
-    keys = list(map(folded, name_parts(text[start:end])))
-    if any(len(key) == 1 or (key in lexicon.last and not lexicon.is_ordinary(key)) for key in keys[1:]):
+    before = _WORDS_BEFORE.search(text, max(0, start - 4 * _LOOK_BACK), start)
+    after = _WORDS_AFTER.match(text, end)
+    first = before.start() if before else start
+    keys = list(map(folded, name_parts(text[start : after.end() if after else end])))
+    if not keys or _ROLE_WORD.search(text, first, start) or any(len(key) == 1 for key in keys):
         return False
-    before = _BEFORE_A_THING.search(text, max(0, start - 4 * _LOOK_BACK), start)
-    if before and _ROLE_WORD.search(before[0]):
-        return False
-    following = _NEXT_CAPITALIZED.match(text, end)
-    rest = [*keys[1:], *([folded(following[1])] if following and following[1].istitle() else [])]
-    surnames = [key for key in rest if key not in FUNCTION_WORDS and not lexicon.is_given_name(key)]
-    return bool(before or surnames[1:] or not ORGANIZATIONS.isdisjoint(rest))
+    is_placed = any(_BEFORE_A_PLACE.search(text, max(0, at - _LOOK_BACK), at) for at in (first, start))
+    is_site = keys[-1] in ORGANIZATIONS or (keys[-1] in PLACES and (is_placed or len(keys) > 2))
+    return (is_site and len(keys) > 1) or _IN_A_TITLE.search(text, max(0, start - 4 * _LOOK_BACK), start) is not None
 
 
 def is_greeted(text: str, start: int, end: int) -> bool:

@@ -43,9 +43,13 @@ _PRONOUNS = word_set("my his her your")
 _OWNERS = _PRONOUNS | word_set("""
     record chart file card patient policy member membership case claim order ticket invoice customer client insurance
     license licence passport booking confirmation badge employee student security postal box four last
-    verification access
+    verification access personal fiscal tax login
 """)
 _THINGS = word_set("product part item article catalog catalogue flight room")
+_THINGS_CODE = re.compile(
+    r"(?:fault|fehler|error|alarm|trouble|event|exit|status|diagnosis|procedure|billing|promo|bar)codes?"
+)
+_OWN_CODE = re.compile(r"(?:\b(?:my|his|her|your)|'s) (?:\w+ )?\w*code(?: is| was)?\W{1,3}$", re.IGNORECASE)
 _LINKS = word_set("is are was ist lautet in with s and or ct cm concept")  # may stand between a cue and its number
 _CALLS = re.compile(r"phone|\btel|fax|mobil|\bcell\b|\bcall|\bring\b|\breach|handy|pager|whatsapp", re.IGNORECASE)
 _ASKED = re.compile(r"\b(?:id|mrn|pin|zip|account|nummer|nr|(?<!the )number(?! of))\b", re.IGNORECASE)
@@ -185,7 +189,7 @@ def _cue_before(text: str, start: int) -> _Cue:
             return _Cue.MEASURED
         else:
             num_others += 1
-    if words and words[0].removesuffix("s").endswith("code") and "'s " not in clause:
+    if words and any(map(_THINGS_CODE.fullmatch, (words[0], "".join(words[1::-1])))):
         return _Cue.THING
     return _Cue.OWNED if is_numbered and words[0] in ("id", "nr") else _Cue.NONE
 
@@ -200,7 +204,15 @@ def _is_somebodys(text: str, code: Finding, is_personal: bool) -> bool:
     cue = _cue_before(text, code.start)
     if _IBAN.match(text, code.start) or _LABELED.match(text, code.start) or cue in (_Cue.OWNED, _Cue.PHONE):
         return True
-    return cue not in (_Cue.PUBLIC, _Cue.THING) and (is_personal or _is_asked(text, code.start))
+    is_tied = is_personal or _is_asked(text, code.start) or _follows_owner(text, code.start)
+    return is_tied and cue not in (_Cue.PUBLIC, _Cue.THING)
+
+
+def _follows_owner(text: str, start: int) -> bool:
+    """Return whether words such as "passport" or "my door code is" directly precede a position."""
+    before = text[max(0, start - _LOOK_BACK) : start]
+    words = [word for word in _WORD.findall(folded(_CLAUSE_END.split(before)[-1])) if word not in _LINKS]
+    return not (_OWNERS - _PRONOUNS).isdisjoint(words[-1:]) or _OWN_CODE.search(before) is not None
 
 
 def _is_series(value: str) -> bool:
@@ -278,6 +290,6 @@ def _is_meant(text: str, start: int, end: int, is_personal: bool) -> bool:
         return not _HOW_MUCH.search(question) and cues.isdisjoint((_Cue.MEASURED, _Cue.PUBLIC))
     last = _WORD.findall(re.sub("[A-Z]{1,4}[-/]$", "", before).lower())[-2:]
     is_called = any(word in _NUMBER_WORDS - {"code"} for word in last) or (last and last[-1] in _OWNERS)
-    if is_called and "number of" not in before:
+    if (is_called and "number of" not in before) or _OWN_CODE.search(before):
         return True
     return is_personal and (not _STATED.search(before) or bool(_ASKED.search(before) or _CALLS.search(before)))

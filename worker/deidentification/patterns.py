@@ -90,7 +90,7 @@ _BIRTH = re.compile(
     re.IGNORECASE,
 )
 _SECRET = re.compile(
-    r"(?:assword|asswort|ser ?name|enutzername)(?: is:?| ist|\"?[:=]) ?[\"']?"
+    r"(?:assword|asswort|asscode|ser ?name|enutzername)(?: is:?| ist|\"?[:=]) ?[\"']?"
     r"(?P<value>(?=\S{0,40}[0-9_])[^\s\"',]{3,64}\w)"
 )
 _HOUSE_NUMBER = re.compile(rf"{_CAPITAL}[a-zß-ÿ]{{2,40}}+[.,]? ?[0-9]")

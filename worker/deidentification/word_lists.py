@@ -22,6 +22,15 @@ ORGANIZATIONS = word_set("""
     ltd limited inc llc plc gmbh corp corporation company group energy electric gas water telecom broadband mobile
     insurance bank airlines airways motors logistics services solutions systems support team hotel store
 """)
+PLACES = word_set("""
+    abbey academy airbase aircraft airfield airport aquarium arena avenue bar base basilica bay beach boulevard bridge
+    building cafe canal canyon castle cathedral cemetery chapel church cinema cinemas city club county court creek dam
+    depot district dock factory falls farm field forest fort fountain gallery garden gardens gate grill hall harbor
+    harbour heights highway hill hills house inn island islands junction lake library lighthouse lodge mall manor market
+    memorial mill mine monument mountain mountains museum observatory palace park peak pier plaza port province
+    refuge reserve reservoir resort restaurant river road springs square stadium station street temple terminal theater
+    theaters theatre theatres tower town township trail tunnel valley viaduct village wharf zoo
+""")
 # First names that Faker lacks, and that are ordinary words unless somebody is greeted by them.
 GREETED_NAMES = word_set("""
     ash basil brook candy carter charity cherry clay cliff cooper drake eve fern ginger heath hope kit may miles olive
