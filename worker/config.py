@@ -9,7 +9,7 @@ import socket
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, SerializerFunctionWrapHandler, field_validator, model_serializer, model_validator
 
 from raflora.common.recipe.partial_training import CHECKPOINT_SECONDS
 from raflora.common.recipe.rules import personalizes_with_muon
@@ -26,6 +26,7 @@ Probability = Annotated[float, Field(gt=0, lt=1)]
 Device = Annotated[str, Field(pattern=r"^(auto|cpu|mps|(cuda|xpu)(:[1-9]?[0-9])?)$")]
 CUSTOM = "custom"  # the task type in which every site runs a custom training script
 DEFAULT_CLASSIFIER = "openai/privacy-filter"  # of identifiers
+_CLASSIFIERS = "identifier_classifiers"
 HUB_IDS = "a hub id is ORGANIZATION/NAME, such as distilbert/distilbert-base-uncased"
 
 
@@ -160,7 +161,7 @@ class DataConfig(Section):
     personal_values: Path | None = None
     """A text file or a table with identifiers to replace wherever they occur, such as your patients' names."""
     identifier_classifiers: tuple[str, ...] = (DEFAULT_CLASSIFIER,)
-    """Token classifiers, as folders or Hub IDs, that search all records. The default alone runs only if the
+    """Token classifiers, as folders or Hub IDs, that search all records. Unset: the default runs only if the
     patterns find a person. Empty: only the patterns and lists search, which miss rare names."""
     identifier_locale: str = "en_US"
     """The language and country of the invented names, such as de_DE."""
@@ -290,6 +291,20 @@ class DataConfig(Section):
     device's memory. For image-text-to-text, it includes the image tokens, and that choice is 2048."""
     max_examples: int | None = Field(default=None, ge=1)
     """Maximum number of records to use from each of `train` and `test`; larger data is subsampled. Unset: all."""
+
+    @model_serializer(mode="wrap")
+    def _without_unset_classifiers(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """A classifier that the site names always runs, so a dump must not turn the default into a choice."""
+        return {key: value for key, value in dump(self).items() if key != _CLASSIFIERS or key in self.model_fields_set}
+
+    @model_validator(mode="before")
+    @classmethod
+    def _without_dumped_default(cls, given: Any) -> Any:
+        """Up to 0.12.0, a dump holds the default classifier. Only a dump has a None, and those lack `teaches`."""
+        is_earlier_dump = isinstance(given, dict) and None in given.values() and "teaches" not in given
+        if is_earlier_dump and given.get(_CLASSIFIERS) == [DEFAULT_CLASSIFIER]:
+            return {key: value for key, value in given.items() if key != _CLASSIFIERS}
+        return given
 
     @model_validator(mode="after")
     def _check_image_range(self) -> DataConfig:

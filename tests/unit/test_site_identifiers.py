@@ -18,11 +18,12 @@ from raflora.worker.data.columns.detection import usual_settings
 from raflora.worker.deidentification.detection import Search
 from raflora.worker.deidentification.sealed_files import SealedFiles
 from raflora.worker.deidentification.site_search import SiteSearch
+from raflora.worker.migrate import stamped_settings
 from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.site_state.split_rule import FILE
-from raflora.worker.trainer.data_loading import load_site_data, search_before_loading
+from raflora.worker.trainer.data_loading import identifiers_of, load_site_data, search_before_loading
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.site_identifiers import classifier_named
 from raflora.worker.trainer.tasks.preferences import chosen_in
@@ -69,7 +70,8 @@ class Site:
         Path("state").mkdir(exist_ok=True)
 
     def config(self, train, *, epsilon=None, **settings):
-        data = DataConfig(train=train, **{"identifier_classifiers": [], "holdout": 0.3} | settings)
+        settings = {"identifier_classifiers": [], "holdout": 0.3} | settings
+        data = DataConfig(train=train, **{key: value for key, value in settings.items() if value is not None})
         policy = SitePolicy(privacy=PrivacyPolicy(epsilon=epsilon) if epsilon else None)
         base = ModelConfig(path=str(self.model.folder), offline=True)
         return WorkerConfig(state_dir=Path("state"), model=base, data=data, policy=policy)
@@ -205,7 +207,7 @@ def test_a_site_of_an_earlier_release_keeps_its_records_until_it_chooses(site):
 
 def test_the_default_classifier_is_needed_only_if_the_patterns_find_a_person(site):
     public = [chat(f"Who helps with {topic}?", f"Ring {HOTLINE}.") for topic in ("keys", "lamps", "bills", "boxes")]
-    assert HOTLINE in site.load(write(public), identifier_classifiers=[DEFAULT_CLASSIFIER]).taught()[0]
+    assert HOTLINE in site.load(write(public), identifier_classifiers=None).taught()[0]
     assert site.data.identifiers[0].startswith("the patterns find no person")
     with pytest.raises(DataError, match=r"classifier .* is not available: .*data\.identifier_classifiers=\[\]"):
         site.load(write(desk()), identifier_classifiers=MISSING)
@@ -216,6 +218,21 @@ def test_a_classifier_that_the_site_names_searches_records_in_which_the_patterns
     for more in ({}, {"epsilon": 8}):
         site.load(write(records), test=write([chat("Hi", "Hi")], "t.jsonl"), identifier_classifiers=classifier, **more)
         assert "Zork" not in site.read()[0]
+
+
+@pytest.mark.parametrize("named", [None, [DEFAULT_CLASSIFIER]])
+def test_the_default_classifier_searches_all_records_if_the_site_names_it(site, named):
+    config = site.config(write(desk()), identifier_classifiers=named)
+    in_trainer = WorkerConfig.model_validate_json(config.model_dump_json())
+    assert identifiers_of(in_trainer, site.request).search().classifies_all == bool(named)
+    assert "identifier_classifiers" not in stamped_settings(config.model_dump(include={"data"}), config.data)["data"]
+
+
+def test_the_default_in_an_earlier_releases_dump_is_no_choice():
+    earlier = DataConfig().model_dump(mode="json", exclude={"teaches"}) | {
+        "identifier_classifiers": [DEFAULT_CLASSIFIER]
+    }
+    assert "identifier_classifiers" not in DataConfig.model_validate_json(json.dumps(earlier)).model_fields_set
 
 
 def test_one_person_makes_the_default_classifier_search_all_files(site, classifier):

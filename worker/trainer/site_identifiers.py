@@ -16,7 +16,7 @@ import structlog
 from raflora.common.errors import ConfigError, TooBusy
 from raflora.common.system.durable import write_durably
 from raflora.common.tasks import Input, task_spec
-from raflora.worker.config import DEFAULT_CLASSIFIER, DataConfig, ModelConfig
+from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import Reading, sources_of
 from raflora.worker.data.prepared_copy import preparing_alone
 from raflora.worker.data.site.splitting import SiteHistory, SiteSplit
@@ -126,7 +126,7 @@ class SiteIdentifiers:
     def search(self, more: Detectors = Detectors()) -> SiteSearch:
         """Return the site's search, widened by an audit's options. Raises DataError or ConfigError."""
         data = self.data
-        is_named = data.identifier_classifiers not in ((), (DEFAULT_CLASSIFIER,))
+        is_named = bool(data.identifier_classifiers) and "identifier_classifiers" in data.model_fields_set
         names = [*dict.fromkeys([*data.identifier_classifiers * (self.is_replacing or is_named), *more.classifiers])]
         secret = self._secret_file()
         return SiteSearch(
@@ -199,7 +199,7 @@ class SiteIdentifiers:
     def _stamp(self) -> bytes:
         sources = (self.data.train, self.data.test, self.data.personal_values)
         stamps = [files_stamp(str(Path(each).expanduser().absolute())) or each for each in sources if each]
-        return ascii([stamps, self.data.identifier_classifiers]).encode()
+        return ascii([stamps, self.data.model_dump(include={"identifier_classifiers"})]).encode()
 
     def _secret_file(self) -> Path | None:
         if (state_dir := self.history.state_dir) is None:
