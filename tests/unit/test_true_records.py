@@ -231,3 +231,17 @@ def test_what_is_tied_to_a_person_is_replaced(text, staying, gone):
 )
 def test_a_column_of_names_holds_one_in_any_shape(cell):
     assert "Quillfeld" not in str(trained("How is Quillfeld?", "Quillfeld has gout.", patient_name=cell))
+
+
+@pytest.mark.parametrize(
+    ("prompt", "answer", "staying"),
+    [
+        ("What does E10432 mean? Thanks, Laura", "The pump is broken.", "E10432"),
+        ("What does E10432 mean?", "The pump is broken. Call us on 020 7946 0123.", "E10432"),
+        ("What does E10432 mean?", "The pump is broken. Write to help@pumps.example.", "E10432"),
+        ("Janet earns 45000 a year. Half?", "Half is 22500.", "45000"),
+    ],
+)
+def test_a_first_name_or_a_hotline_makes_no_code_somebodys(prompt, answer, staying):
+    new, _, taught = trained(prompt, answer)
+    assert (staying in new, taught[:13]) == (True, answer[:13])

@@ -5,7 +5,7 @@ name within a longer one, counts only in a document about a person. All of it is
 """
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from raflora.worker.deidentification.dates import dates_in
@@ -52,10 +52,13 @@ def find_identifiers(
     predictions: Sequence[Prediction] = (),
     known: Iterable[tuple[str, Kind]] = (),
     fields: Iterable[Finding] = (),
+    *,
+    is_said: Callable[[int], bool] = lambda _: False,
 ) -> list[Finding]:
     """Return the identifiers in order, without overlaps.
 
     `known` are values that were found in the person's other records, and `fields` the texts that are an identifier.
+    `is_said` tells the organization's turns, in which a phone number or an e-mail address shows no person.
     """
     text = document.content
     words = Words(text)
@@ -87,10 +90,12 @@ def find_identifiers(
     found = unkept([*stated, *guessed]) if sure or known or speaks_of_somebody(text) else []
     found = [part for each in found for part in _separate_numbers(text, each, lone)]
     found += repeats(found)
-    if found or known:
+    personal = [each for each in found if each.kind not in (Kind.PHONE, Kind.EMAIL) or not is_said(each.start)]
+    if personal or known or (found and speaks_of_somebody(text)):
         completed = [with_last_name(text, each, lexicon) for each in _first_names(text, found, lexicon)]
-        is_anonymous = not known and all(_is_first_name(text, each, lexicon) for each in (*found, *completed))
-        doubted = _in_doubt(text, found, is_anonymous=is_anonymous)
+        values = [*known, *((text[each.start : each.end], each.kind) for each in (*personal, *completed))]
+        are_first_names = (kind is Kind.NAME and lexicon.is_given_name(folded(value)) for value, kind in values)
+        doubted = _in_doubt(text, found, is_anonymous=bool(values) and all(are_first_names))
         doubted = [part for each in doubted for part in _separate_numbers(text, each, lone)]
         spans = {(each.start, each.end) for each in found}
         more = unkept(each for each in (*completed, *doubted) if (each.start, each.end) not in spans)
@@ -135,10 +140,6 @@ def _persons_among(text: str, guessed: Sequence[Finding]) -> list[Finding]:
     return [each for each in guessed if words.isdisjoint(text[each.start : each.end].split())]
 
 
-def _is_first_name(text: str, finding: Finding, lexicon: Lexicon) -> bool:
-    return finding.kind is Kind.NAME and lexicon.is_given_name(folded(text[finding.start : finding.end]))
-
-
 def _separate_numbers(text: str, finding: Finding, lone: Collection[str]) -> list[Finding]:
     """Divide "4821 7730" into two numbers if the text has the first of them alone too."""
     parts = text[finding.start : finding.end].split(" ")
@@ -163,7 +164,7 @@ def _first_names(text: str, found: Sequence[Finding], lexicon: Lexicon) -> Itera
 def _in_doubt(text: str, found: Sequence[Finding], *, is_anonymous: bool) -> list[Finding]:
     """Return the dates, codes and short numbers of a text about a person. A known number is no date.
 
-    Beside first names alone, days without a year are nobody's.
+    Beside first names alone, only a date with its year is somebody's.
     """
     numbers = {
         text[each.start : each.end]
@@ -171,11 +172,9 @@ def _in_doubt(text: str, found: Sequence[Finding], *, is_anonymous: bool) -> lis
         if each.kind is Kind.NUMBER and each.detector is not Detector.CLASSIFIER
     }
     has_dates = not is_anonymous or any(dates_in(text))
-    return [
-        each
-        for each in numbers_and_dates(text, is_personal=True)
-        if each.kind is not Kind.DATE or (has_dates and text[each.start : each.end] not in numbers)
-    ]
+    doubted = numbers_and_dates(text, is_personal=True)
+    dates = [each for each in doubted if each.kind is Kind.DATE and text[each.start : each.end] not in numbers]
+    return dates * has_dates + [each for each in doubted if each.kind is not Kind.DATE and not is_anonymous]
 
 
 def _repeated(values: Sequence[tuple[str, Kind]]) -> dict[str, Kind]:

@@ -98,7 +98,7 @@ _LOOK_BACK = 64  # characters
 
 
 def pattern_findings(text: str) -> list[Finding]:
-    """Return what the patterns find, which may overlap. Any date counts in a text that has a name or an address."""
+    """Return what the patterns find, which may overlap. What is in doubt, such as most dates, is left out."""
     found = [*_emails(text)]
     for named in (each for pattern in _ANNOUNCED_NAMES for each in pattern.finditer(text)):
         if named[0].startswith("ame") or not text[named.start() - 1 : named.start()].isalpha():
@@ -107,7 +107,7 @@ def pattern_findings(text: str) -> list[Finding]:
         return found
     found += [Finding(*each.span("value"), Kind.LOGIN) for each in _SECRET.finditer(text)]
     found += _addresses(text)
-    return [*found, *numbers_and_dates(text, is_personal=bool(found))]
+    return [*found, *numbers_and_dates(text, is_personal=False)]
 
 
 def numbers_and_dates(text: str, *, is_personal: bool) -> list[Finding]:

@@ -103,12 +103,17 @@ class OpenedRecord:
         own = [(self.written_id, kind_by_form(self.written_id))] if self.written_id and self._id_names_person else []
         predictions = [each for each in predictions if not self._is_in_label(each.end - 1)]
         numbers = short_numbers(self.document.content, lexicon_of(search.locale))
-        said = [each for each in numbers if self.turn_at(each.start).side is not Side.PERSON]
-        return find_identifiers(self.document, search, predictions, [*known, *own], [*self._fields(), *said])
+        fields = [*self._fields(), *(each for each in numbers if self.turn_at(each.start).side is not Side.PERSON)]
+        return find_identifiers(
+            self.document, search, predictions, [*known, *own], fields, is_said=self._is_organizations
+        )
 
     def values(self, findings: Sequence[Finding]) -> list[Value]:
         """Return what the document holds in these places."""
         return [(self.document.content[each.start : each.end], each.kind) for each in findings]
+
+    def _is_organizations(self, position: int) -> bool:
+        return self.turn_at(position).side is Side.ORGANIZATION
 
     def _turn_of(self, text: Text, roles: Mapping[int | None, str]) -> Turn:
         config = self.columns.config
