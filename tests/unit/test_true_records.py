@@ -104,6 +104,12 @@ TASKS = {
     "last day": Task(
         "Today is {day}. Bill {name} at month's end.", lambda it: str(next_month(it) - timedelta(1)), False
     ),
+    "which month": Task("{name} came on {day}. Which month?", lambda it: f"In {day(it):%B}.", False),
+    "which quarter": Task("{name} came on {day}. Which quarter?", lambda it: f"Q{(day(it).month + 2) // 3}", False),
+    "next Monday": Task(
+        "Today is {day}. Book {name} next Monday.", lambda it: str(day(it) + timedelta(7 - day(it).weekday()))
+    ),
+    "two weeks": Task("Today is {day}. Book {name} in two weeks.", lambda it: str(day(it) + timedelta(14))),
     "year and month": Task("{name} was born on {day}.", lambda it: [day(it).year, day(it).month], False),
     "arithmetic": Task("Halve {number}, rounding down.", lambda it: f"It is {int(it['number']) // 2}.", False),
 }
@@ -245,3 +251,25 @@ def test_a_column_of_names_holds_one_in_any_shape(cell):
 def test_a_first_name_or_a_hotline_makes_no_code_somebodys(prompt, answer, staying):
     new, _, taught = trained(prompt, answer)
     assert (staying in new, taught[:13]) == (True, answer[:13])
+
+
+@pytest.mark.parametrize(
+    ("prompt", "answer", "words"),
+    [
+        ("Laura Finch came on 2021-03-03. Name the month.", "It was March.", ["It", "was"]),
+        ("Translate: Laura Finch came on 3 March 2021.", "Datang pada 3 Maret 2021.", ["Datang"]),
+        ("Translate: Laura Finch came on 3 March 2021.", "Tuli, 3. maaliskuuta 2021.", ["Tuli"]),
+        ("Laura Finch was born 1961-05-03. Her birthday?", "the third of May", ["the", "of"]),
+        ("Laura Finch was born 1961-05-23. Her birthday?", "the twenty-third", ["the"]),
+        ("Today is 2025-03-10. Book Laura Finch for the fifteenth.", "2025-03-15", []),
+        ("Today is 2025-03-10. Book Laura Finch for the twentieth at 10.", "2025-03-20", []),
+        ("Today is 2025-03-01. Book Laura Finch for the first Monday of this month.", "2025-03-03", []),
+    ],
+)
+def test_what_a_moved_date_makes_wrong_is_not_taught(prompt, answer, words):
+    assert re.findall(r"\w+", trained(prompt, answer)[2]) == words
+
+
+@pytest.mark.parametrize("answer", ["Take 3 tablets, 5 days.", "Finland has them.", "Laundry may wait 5 weeks."])
+def test_what_resembles_a_part_of_a_value_by_chance_is_taught(answer):
+    assert trained("I am Laura Finch, born 1961-05-03. How many tablets a day?", answer)[2] == answer

@@ -9,25 +9,30 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from datetime import date, timedelta
+from datetime import date
 from functools import cached_property
 from itertools import groupby, pairwise
 
+from raflora.worker.deidentification.calendar_words import asks_for_a_part, may_write_part, states_interval
 from raflora.worker.deidentification.dates import calendar_parts, dates_in
 from raflora.worker.deidentification.document import Document
 from raflora.worker.deidentification.findings import WORD, Detector, Edit, Finding, Kind, edited, folded
 from raflora.worker.deidentification.lexicon import Lexicon
 from raflora.worker.deidentification.names import name_parts
-from raflora.worker.deidentification.numbers import is_owned, is_quantity
+from raflora.worker.deidentification.numbers import has_unit, is_owned, is_quantity
 from raflora.worker.deidentification.phrases import Phrases, Words, key_of
 from raflora.worker.deidentification.scripts import script_of
 from raflora.worker.deidentification.surrogates import Surrogates, in_case_of
 from raflora.worker.deidentification.values import DEPENDENT, alone
+from raflora.worker.deidentification.word_lists import FUNCTION_WORDS
 
 _SHORTEST = 3  # characters; a shorter text equals a part of a value by chance
 _LETTERS = re.compile(r"(?<![\w'])[^\W\d_](?:(?:\. ?|[ -])[^\W\d_](?![\w']))+|[^\W\d_]+")  # L. F. is one word
 _NUMBER = re.compile(r"\d{1,18}")
-_WEEK = 7  # days
+_WORD_BEFORE = re.compile(r"([^\W\d_]+) ?$")
+_WORD_AFTER = re.compile(r"(\.? ?)([^\W\d_]+)")
+_LONGEST_WORD = 24  # characters
+_NICKNAME_ENDING = 2  # letters, as in Laurie
 
 
 @dataclass(frozen=True)
@@ -75,6 +80,19 @@ class Exchange:
         """The days of the prompts that move."""
         dates = (self.text_of(each) for each in self.given if each.finding.kind is Kind.DATE)
         return set(filter(None, map(self.surrogates.shift.day_of, dates)))
+
+    @cached_property
+    def prompt(self) -> str:
+        """The folded text of the prompts, without the replaced values."""
+        text = edited(self.document.content, [Edit(*_span_of(each), _blank(each)) for each in self.given])
+        ranges = (self.document.range_of(index) for index, is_answer in enumerate(self.is_answer) if not is_answer)
+        return folded("\n".join(text[start:end] for start, end in ranges))
+
+    @cached_property
+    def date_parts(self) -> set[int]:
+        """The days, months and years of the prompts' dates that move."""
+        dates = (self.text_of(each) for each in self.given if each.finding.kind is Kind.DATE)
+        return {part for value in dates for reading in calendar_parts(value) for _, part in reading}
 
     @cached_property
     def own_words(self) -> list[re.Match[str]]:
@@ -139,6 +157,7 @@ def withheld_in(exchange: Exchange, written: str) -> list[tuple[str, str]]:
         rest = alone(new).sub(" ", rest) if _NUMBER.search(new) else rest
     numbers = _NUMBER.findall(rest)
     doubted = {*_doubted_words(exchange), *_doubted_numbers(exchange, numbers), *_moved_offsets(exchange, written)}
+    doubted.update(_doubted_calendar(exchange, rest))
     return [*invented, *((each, DEPENDENT) for each in sorted(doubted) if alone(each).search(written))]
 
 
@@ -262,49 +281,74 @@ def _other_scripts(exchange: Exchange) -> Iterator[Replacement]:
 
 
 def _follows(exchange: Exchange, value: str) -> bool:
-    """Return whether a date is so many days from one of the prompt, so that both stay right when they move.
-
-    The prompt must state the interval, or else both are in one month, and neither its ends nor a day's number decide.
-    """
+    """Return whether a date is a stated number of days from one of the prompt, so that it stays right as both move."""
     day = exchange.surrogates.shift.day_of(value)
-    return day is not None and any(_is_counted_from(other, day, exchange.given_keys) for other in exchange.given_days)
-
-
-def _is_counted_from(given: date, day: date, keys: set[str]) -> bool:
-    days = abs((day - given).days)
-    if not days or str(days) in keys or (not days % _WEEK and str(days // _WEEK) in keys):
-        return True
-    is_inside = (day - timedelta(1)).month == (day + timedelta(1)).month
-    return is_inside and day.replace(day=1) == given.replace(day=1) and str(day.day) not in keys
+    return day is not None and any(states_interval(exchange.prompt, given=one, day=day) for one in exchange.given_days)
 
 
 def _doubted_words(exchange: Exchange) -> Iterator[str]:
-    """Yield a replaced word or its beginning, as Chris is of Christopher, and a kept date that may follow too."""
+    """Yield a replaced word or its short form, as Chris is of Christopher, and a kept date that may follow too."""
     names = [key for key, (_, kind) in exchange.changed_words.items() if kind is Kind.NAME]
     for word in exchange.own_words:
         key = folded(word[0])
         is_rare = not exchange.lexicon.is_ordinary(key)
-        is_short_form = is_rare and word[0].istitle() and any(name.startswith(key[:_SHORTEST]) for name in names)
-        if is_short_form or (key in exchange.changed_words and (is_rare or word[0].istitle())):
+        stem = key[: max(_SHORTEST, len(key) - _NICKNAME_ENDING)]
+        is_form = any(name.startswith(stem) or (len(name) > _SHORTEST and key.startswith(name)) for name in names)
+        if (is_form and is_rare and word[0].istitle()) or (
+            key in exchange.changed_words and (is_rare or word[0].istitle())
+        ):
             yield word[0]
     for written in dates_in(exchange.document.content, with_partial=True):
-        if exchange.is_said(written.start()) and not exchange.at(written.start()) and _follows(exchange, written[0]):
+        if exchange.given_days and not exchange.at(written.start()) and folded(written[0]) not in exchange.prompt:
             yield written[0]
 
 
 def _doubted_numbers(exchange: Exchange, numbers: Sequence[str]) -> Iterator[str]:
-    """Yield the parts of replaced numbers and dates. Any number may be computed from one without an owner."""
+    """Yield the parts of replaced numbers. Any number may be computed from one without an owner."""
     text = exchange.document.content
     is_operand = bool(exchange.given) and all(
         each.finding.kind is Kind.NUMBER and not is_owned(text, each.finding.start) for each in exchange.given
     )
-    dates = (each for each in exchange.given if each.finding.kind is Kind.DATE)
-    parts = {part for each in dates for reading in calendar_parts(exchange.text_of(each)) for _, part in reading}
-    digits = [key for key in exchange.changed_words if key.isdecimal()]
+    digits = [key for key, (_, kind) in exchange.changed_words.items() if key.isdecimal() and kind is not Kind.DATE]
     for number in set(numbers) - exchange.given_keys:
         is_part = number in digits or (len(number) >= _SHORTEST and any(number in each for each in digits))
-        if is_operand or is_part or int(number) in parts:
+        if is_operand or is_part:
             yield number
+
+
+def _doubted_calendar(exchange: Exchange, rest: str) -> Iterator[str]:
+    """Yield what may write a part of a moved date. `rest` has the new cells without the replaced values.
+
+    That is a month's name, an ordinal, and a number that counts nothing, with the unknown words beside it, which may
+    name the month in any language. If the prompt asks for such a part, it is every word that is not copied.
+    """
+    if not (parts := exchange.date_parts):
+        return
+    is_asked = asks_for_a_part(exchange.prompt)
+    for word in exchange.own_words:
+        key = folded(word[0])
+        if (is_asked and key not in FUNCTION_WORDS) or (may_write_part(key, parts) and word[0] != "may"):
+            yield from (word[0], *re.findall(rf"\b{re.escape(word[0])}\d+", rest))
+    for number in _NUMBER.finditer(rest):
+        if number[0] in exchange.given_keys or not (is_asked or int(number[0]) in parts):
+            continue
+        after = _WORD_AFTER.match(rest, number.end())
+        if is_asked or not (has_unit(rest, number.end()) or (after and _is_counted(exchange, after))):
+            before = _WORD_BEFORE.search(rest, max(0, number.start() - _LONGEST_WORD), number.start())
+            beside = [found[found.re.groups] for found in (before, after) if found]
+            yield from (number[0], *(word for word in beside if not _is_known(exchange, folded(word))))
+            yield from (number[0] + after[2],) if after and not after[1] else ()  # as 3rd is
+
+
+def _is_counted(exchange: Exchange, after: re.Match[str]) -> bool:
+    """Return whether the word after a number is a thing that it counts."""
+    word = after[2]
+    is_noun = _is_known(exchange, word) or (word.isascii() and word.endswith("s"))
+    return after[1] == " " and word.islower() and is_noun and word not in FUNCTION_WORDS
+
+
+def _is_known(exchange: Exchange, key: str) -> bool:
+    return key in exchange.given_keys or key in FUNCTION_WORDS or exchange.lexicon.is_ordinary(key)
 
 
 def _moved_offsets(exchange: Exchange, written: str) -> Iterator[str]:
@@ -319,6 +363,10 @@ def _moved_offsets(exchange: Exchange, written: str) -> Iterator[str]:
             for start, end in map(sorted, pairwise(map(int, _NUMBER.findall(written)))):
                 if start in starts and end in ends:
                     yield from (str(offset) for offset in (start, end) if offset > moved[0])
+
+
+def _blank(each: Replacement) -> str:
+    return ";" * (each.finding.end - each.finding.start)
 
 
 def _span_of(each: Replacement) -> tuple[int, int]:
