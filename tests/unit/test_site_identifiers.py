@@ -247,8 +247,34 @@ def test_a_name_in_another_script_is_not_taught_and_the_site_is_told(site, class
     records = [chat("In Chinese: Laura Finch has gout.", "劳拉·芬奇患有痛风。"), chat("In Chinese: gout", "痛风")]
     settings = {"test": write([chat("Hi", "Hi")], "test.jsonl"), "identifier_classifiers": classifier}
     lines = "\n".join(site.load(write(records), **settings).data.identifiers)
-    assert "! in 1 record(s), a part of the answer is not taught" in lines
+    assert "! 1 record(s) are left out" in lines
+    assert len(site.data.train) == 1
     assert "! 2 record(s) have text in a script in which the detectors find no names" in lines
+
+
+def test_a_record_with_a_name_in_another_script_is_neither_trained_nor_scored(site):
+    records = [chat("In Russian: Thank you, Mary.", "Спасибо, Мэри."), chat("In Russian: no", "Нет")]
+    data = site.load(write(records), test=write(records, "test.jsonl")).data
+    assert [row["response"] for side in data.split.rows for row in side] == ["Нет"] * (len(data.train) + len(data.test))
+    assert [row["response"] for row in data.test_rows] == ["Нет"]
+
+
+def test_a_site_with_only_such_records_is_told_that_it_teaches_almost_nothing(site):
+    files = {
+        "train": write([chat("In Chinese: Thank you, Mary.", "谢谢玛丽。")]),
+        "test": write([chat("Hi", "Hi")], "t.jsonl"),
+    }
+    assert "teaches almost nothing" in site.load(**files).data.identifiers[-1]
+    assert "玛丽" not in site.read()[0]
+    with pytest.raises(DataError, match=r"all 1 record\(s\) are left out"):
+        site.load(**files, epsilon=8)
+
+
+def test_the_command_writes_no_record_with_a_name_in_another_script(site):
+    write([chat("In Russian: Thank you, Mary.", "Спасибо, Мэри."), chat("Is Mrs. Quillfeld in?", "Ring 555-0142.")])
+    assert main(["deidentify", "in.jsonl", "--out", "clean.jsonl", "--classifier=none"]) == 0
+    assert len(Path("clean.jsonl").read_text().strip().splitlines()) == 1
+    assert not re.search(r"\d", site.load("clean.jsonl", test=write([chat("Hi", "Hi")], "t.jsonl")).taught()[0])
 
 
 def test_the_page_shows_a_listed_name_as_kept_and_a_persons_number_not_as_unclear(site):

@@ -273,3 +273,21 @@ def test_what_a_moved_date_makes_wrong_is_not_taught(prompt, answer, words):
 @pytest.mark.parametrize("answer", ["Take 3 tablets, 5 days.", "Finland has them.", "Laundry may wait 5 weeks."])
 def test_what_resembles_a_part_of_a_value_by_chance_is_taught(answer):
     assert trained("I am Laura Finch, born 1961-05-03. How many tablets a day?", answer)[2] == answer
+
+
+@pytest.mark.parametrize(
+    ("prompt", "answer", "gone"),
+    [
+        ("Translate: Peter Walsh has gout.", "彼得·沃尔什(Peter Walsh)患有痛风。", "沃尔什"),
+        ("Translate: Peter Walsh has gout.", "Питер Уолш (Peter Walsh)", "Уолш"),
+        ("Translate: Peter Walsh has gout.", "Peter 沃尔什", "沃尔什"),
+        ("Translate: Peter Walsh has gout.", "Peter沃尔什患有痛风。", "沃尔什"),
+        ("Translate: Peter Walsh has gout.", '{"en": "Peter Walsh", "zh": "沃尔什"}', "沃尔什"),
+        ("Translate: Peter Walsh has gout. Walsh rests.", "Peter Walsh患有痛风。沃尔什在休息。", "沃尔什"),
+        ("Translate: Send it to 14 Walnut Street.", "Отправьте на Уолнат-стрит, 14.", "Уолнат"),
+        ("Translate: Peter Walsh has gout.", "Pīters Volšs slimo.", "Pīters|Volšs"),
+        ("Translate: Laura Finch has gout.", "Lora Finča slimo.", "Lora|Finča"),
+    ],
+)
+def test_a_transliteration_is_gone_whatever_the_answer_copies(prompt, answer, gone):
+    assert not re.search(gone, trained(prompt, answer)[1])

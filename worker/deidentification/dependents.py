@@ -1,12 +1,13 @@
 """What an answer makes of the replaced values of its prompt, so that the record stays true. All of it is pure.
 
 What is certainly made of one follows its replacement: a quoted part, or initials. What may be made of one is no
-training target: a short part, an offset that has moved, or a word that may be the name in another script.
+training target: a short part, a month's name, or an offset that has moved. An answer that may have the name in another
+script cannot stay true, so its record is left out.
 """
 
 import re
 from bisect import bisect_right
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import date
@@ -16,12 +17,13 @@ from itertools import groupby, pairwise
 from raflora.worker.deidentification.calendar_words import asks_for_a_part, may_write_part, states_interval
 from raflora.worker.deidentification.dates import calendar_parts, dates_in
 from raflora.worker.deidentification.document import Document
-from raflora.worker.deidentification.findings import WORD, Detector, Edit, Finding, Kind, edited, folded
+from raflora.worker.deidentification.findings import UNSPACED, WORD, Detector, Edit, Finding, Kind, edited, folded
 from raflora.worker.deidentification.lexicon import Lexicon
 from raflora.worker.deidentification.names import name_parts
 from raflora.worker.deidentification.numbers import has_unit, is_owned, is_quantity
 from raflora.worker.deidentification.phrases import Phrases, Words, key_of
-from raflora.worker.deidentification.scripts import script_of
+from raflora.worker.deidentification.scripts import LATIN, script_of
+from raflora.worker.deidentification.spellings import consonants_of
 from raflora.worker.deidentification.surrogates import Surrogates, in_case_of
 from raflora.worker.deidentification.values import DEPENDENT, alone
 from raflora.worker.deidentification.word_lists import FUNCTION_WORDS
@@ -58,6 +60,7 @@ class Exchange:
     replacements: Sequence[Replacement]
     surrogates: Surrogates
     lexicon: Lexicon
+    is_true: bool = True  # False: words of an answer were replaced that may be no name
 
     @cached_property
     def words(self) -> Words:
@@ -133,12 +136,13 @@ class Exchange:
 
 def completed(exchange: Exchange) -> Exchange:
     """Add the replacements of all that is made of a replaced value."""
-    for derive in (_quotations, _parts, _initials, _other_scripts):
+    for derive in (_quotations, _parts, _initials, _respellings, _other_scripts):
         if new := sorted(set(derive(exchange)), key=lambda each: each.finding):
             new = [new[0], *(each for before, each in pairwise(new) if before.finding.end <= each.finding.start)]
             covered = {at for each in new for at in range(each.finding.start, each.finding.end)}
             old = [each for each in exchange.replacements if covered.isdisjoint(range(*_span_of(each)))]
             exchange = replace(exchange, replacements=sorted([*old, *new], key=lambda each: each.finding))
+            exchange = replace(exchange, is_true=derive is not _other_scripts)
     return exchange
 
 
@@ -246,19 +250,30 @@ def _forms(name: Replacement, text: str) -> Iterator[tuple[str, str]]:
         yield "".join(old for old, _ in pieces), "".join(new for _, new in pieces)
 
 
+def _respellings(exchange: Exchange) -> Iterator[Replacement]:
+    """Replace the unknown capitalized words that have the consonants of a replaced name."""
+    names = {consonants_of(key) for key, (_, kind) in exchange.changed_words.items() if kind is Kind.NAME}
+    for word in exchange.own_words:
+        key = folded(word[0])
+        is_unknown = word[0].istitle() and not _is_known(exchange, key) and script_of(key[0]) == LATIN
+        if is_unknown and len(consonants := consonants_of(key)) > 1 and consonants in names:
+            finding = Finding(*word.span(), Kind.NAME, Detector.DERIVED)
+            yield Replacement(finding, tuple(exchange.surrogates.edits(exchange.document.content, finding)))
+
+
 def _other_scripts(exchange: Exchange) -> Iterator[Replacement]:
-    """Replace every word that may be a name which the answers do not copy, if they are in another script.
+    """Replace every word of the answers that may be a name or an address of the prompts in another script.
 
     In a script without capitals, that is every word.
     """
     text = exchange.document.content
-    said = {
-        key
-        for word, key in zip(exchange.words.found, exchange.words.keys, strict=True)
-        if exchange.is_said(word.start())
-    }
-    names = (name_parts(exchange.text_of(each)) for each in exchange.given if each.finding.kind is Kind.NAME)
-    scripts = {script_of(parts[0][0]) for parts in names if parts and said.isdisjoint(map(folded, parts))}
+    named = [each for each in exchange.replacements if each.finding.kind in (Kind.NAME, Kind.ADDRESS)]
+    uncopied = Counter[str]()
+    for each in named:
+        count = -_is_in_running_text(text, each.finding) if exchange.is_said(each.finding.start) else 1
+        for part in name_parts(exchange.text_of(each)):
+            uncopied[folded(part)] += count
+    scripts = {script_of(key[0]) for key in +uncopied}
     own = {word.start() for word in exchange.own_words}
 
     def may_be_name(word: re.Match[str]) -> bool:
@@ -278,6 +293,13 @@ def _other_scripts(exchange: Exchange) -> Iterator[Replacement]:
         whole = Finding(words[0].start(), words[-1].end(), Kind.NAME, Detector.DERIVED)
         for finding in exchange.document.lines_of(whole) if is_doubted else ():
             yield Replacement(finding, tuple(exchange.surrogates.edits(text, finding)))
+
+
+def _is_in_running_text(text: str, copy: Finding) -> bool:
+    """Return whether a copy is joined to a script without spaces. One that is set off may explain a transliteration."""
+    before = text[copy.start - 1 : copy.start]
+    is_joined = bool(UNSPACED.match(text, copy.end)) and (before in "\n。" or bool(UNSPACED.match(before)))
+    return is_joined and not re.search("[·・]", text)  # which divide a transliterated name
 
 
 def _follows(exchange: Exchange, value: str) -> bool:

@@ -153,6 +153,7 @@ class ReplacedRecord:
     replacements: Sequence[tuple[Finding, str]] = ()
     scope: bytes = b""
     withheld: tuple[tuple[str, str], ...] = ()  # as in Row
+    is_true: bool = True  # as in Exchange; otherwise the record is left out
 
     @property
     def findings(self) -> list[Finding]:
@@ -233,4 +234,4 @@ def _written(record: OpenedRecord, exchange: Exchange) -> ReplacedRecord:
     read = json.dumps([cells[name] for name in record.cells], ensure_ascii=False, default=str, skipkeys=True)
     withheld = tuple(withheld_in(exchange, _ESCAPE.sub(" ", read)))
     replacements = [(each.finding, each.new_text(document.content)) for each in exchange.replacements if each.edits]
-    return ReplacedRecord(cells, replacements, withheld=withheld)
+    return ReplacedRecord(cells, replacements, withheld=withheld, is_true=exchange.is_true)

@@ -19,8 +19,9 @@ UNCLEAR_IN_A_FILE = (
 )
 DOUBTED = (
     "in {count:,} record(s), a part of the answer is not taught, since it may follow from a replaced value, as "
-    "initials or a name in another script do"
+    "initials or the name of a month do"
 )
+UNTRUE = "{count:,} record(s) are left out, since their answers may have a replaced name or address in another script"
 UNREAD = "{count:,} record(s) have text in a script in which the detectors find no names, so these may stay"
 
 

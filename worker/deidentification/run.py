@@ -33,7 +33,14 @@ from raflora.worker.deidentification.prediction_cache import Classifier, Predict
 from raflora.worker.deidentification.private_folder import Original, RecordOriginals
 from raflora.worker.deidentification.records import OpenedRecord, ReplacedRecord
 from raflora.worker.deidentification.replacing import Replacer
-from raflora.worker.deidentification.report import DOUBTED, UNCLEAR_IN_A_FILE, UNREAD, WITHOUT_CLASSIFIER, Report
+from raflora.worker.deidentification.report import (
+    DOUBTED,
+    UNCLEAR_IN_A_FILE,
+    UNREAD,
+    UNTRUE,
+    WITHOUT_CLASSIFIER,
+    Report,
+)
 from raflora.worker.deidentification.tally import Tally
 from raflora.worker.readers.folders import root_of
 from raflora.worker.readers.rows import Row
@@ -105,7 +112,9 @@ def deidentify(job: Job, checked: Checked, classifiers: Sequence[Classifier], tr
             durable_file(folder / private_folder.ORIGINALS_FILE, 0o600) as originals,
         ):
             num_written, digest = _write(job, results, out, originals)
-            if num_written != checked.num_records:
+            if tally.num_untrue and not num_written:
+                raise ConfigError(f"{job.records.source.name}: all {UNTRUE.format(count=tally.num_untrue)}")
+            if num_written + tally.num_untrue != checked.num_records:
                 raise ConfigError(f"{job.records.source.name}: has changed while it was read; run the command again")
             out.write(seal_of(digest, is_independent=not tally.has_used_others))
         private_folder.write_kept(
@@ -165,7 +174,7 @@ def _write(
     originals.write(private_folder.header_line(columns.config.group_column))
     total = hashlib.sha256()
     line = 0
-    for line, (row, record, result) in enumerate(results, start=1):
+    for line, (row, record, result) in enumerate((each for each in results if each[2].is_true), start=1):
         content = b"\n" * (line > 1) + line_of(result.cells, columns)
         total.update(content)
         out.write(content)
@@ -212,6 +221,8 @@ def _report(
         notes.append(UNCLEAR_IN_A_FILE.format(count=tally.num_unclear))
     if tally.num_doubted:
         notes.append(f"For the worker, {DOUBTED.format(count=tally.num_doubted)}. A custom script would train it.")
+    if tally.num_untrue:
+        notes.append(f"{UNTRUE.format(count=tally.num_untrue)}. To keep a name that is nobody's: --keep FILE")
     if tally.num_unread:
         notes.append(f"{UNREAD.format(count=tally.num_unread)}. Name a classifier for it with --classifier.")
     if num_alike:

@@ -7,6 +7,7 @@ from raflora.worker.deidentification.page import Guide, page_of
 from raflora.worker.deidentification.report import (
     DOUBTED,
     UNREAD,
+    UNTRUE,
     WITHOUT_CLASSIFIER,
     found_by_in_words,
     kinds_in_words,
@@ -32,6 +33,8 @@ def lines_of(found: Found, site: SiteSearch) -> Iterator[str]:
         yield f"the {searching} find no person in these records, so nothing is replaced"
     if tally.num_doubted:
         yield f"! {DOUBTED.format(count=tally.num_doubted)}"
+    if tally.num_untrue:
+        yield f"! {UNTRUE.format(count=tally.num_untrue)}; to keep a name that is nobody's: {_KEEPING}"
     if tally.num_unread:
         yield f"! {UNREAD.format(count=tally.num_unread)}; name a classifier for it in data.identifier_classifiers"
     if tally.num_changed and not found.classified:

@@ -41,6 +41,7 @@ class Found:
     tally: Tally
     originals: dict[int, list[Value]] = field(default_factory=dict)
     changed: dict[int, Row] = field(default_factory=dict)
+    untrue: set[int] = field(default_factory=set)  # the changed records to leave out
     classified: set[str] = field(default_factory=set)  # the files that a classifier has searched
 
 
@@ -106,6 +107,8 @@ class SiteSearch:
             for number, (_, record, result) in enumerate(results):
                 if record and result.replacements:
                     found.originals[number] = [Value(*each) for each in record.values(result.findings)]
+                    if not (result.is_true or self.sealed.holds(record.row)):
+                        found.untrue.add(number)
                     yield self._to_train(record, result)
 
         new = spooled(changed(), folder)

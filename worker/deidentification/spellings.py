@@ -24,6 +24,7 @@ _ENDINGS = word_set("""
     ov ova ove ovi ovu ovie ovei n en in lle lla lta sta ssa nak nek val vel nal nel hoz tol ek ne
 """)
 _ATTACHED = "ובלשהמوبلف"  # the conjunctions and prepositions that Hebrew and Arabic write before a name
+_CONSONANTS = str.maketrans("chkz", "ssss", "aeiou")  # without what a respelling changes most
 _SHORTEST = 4  # letters of a name that is recognized by its sound
 
 
@@ -57,6 +58,11 @@ class Spellings:
         if key.endswith("s") or key[0] in _ATTACHED:
             found.append(self._by_sound.get(sound_of(key[:-1] if key.endswith("s") else key[1:]), ""))
         return self.same_as(key) or next(filter(None, found), "")
+
+
+def consonants_of(word: str) -> str:
+    """Return what a name shares with its respelling in another language, as Walsh does with the Latvian Volšs."""
+    return re.sub(r"(.)\1+", r"\1", sound_of(word).translate(_CONSONANTS)).removesuffix("s")
 
 
 @lru_cache(1 << 16)

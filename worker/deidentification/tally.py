@@ -70,6 +70,7 @@ class Tally:
         self.num_records = 0
         self.num_changed = 0
         self.num_doubted = 0  # records with words in an answer that may follow from a replaced value
+        self.num_untrue = 0  # records whose answer may have a replaced value in another script
         self.num_unread = 0  # records with a script that no detector reads
         self.by_kind = Counter[Kind]()
         self.by_detector = Counter[Detector]()
@@ -110,7 +111,8 @@ class Tally:
         self.by_kind.update(finding.kind for finding in findings)
         self.by_detector.update(finding.detector for finding in findings)
         is_derived = any(each.kind is Kind.NAME and each.detector is Detector.DERIVED for each in findings)
-        self.num_doubted += is_derived or any(kind == DEPENDENT for _, kind in result.withheld)
+        self.num_doubted += result.is_true and (is_derived or any(kind == DEPENDENT for _, kind in result.withheld))
+        self.num_untrue += not result.is_true
         findings = [each for each in findings if each.detector is not Detector.DERIVED]
         self._list(REPLACED, text, findings)
         mentions = mentions_in(record, findings, lexicon_of(search.locale))

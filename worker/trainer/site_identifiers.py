@@ -6,7 +6,7 @@ identifier-predictions  the classifiers' predictions, without text
 identifiers.searched    a stamp of the data that was searched last
 """
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -32,6 +32,7 @@ from raflora.worker.deidentification.private_folder import (
     private_folders_in,
     read_secret,
 )
+from raflora.worker.deidentification.report import UNTRUE
 from raflora.worker.deidentification.sealed_files import SealedFiles, sealed_among
 from raflora.worker.deidentification.site_report import lines_of, site_page
 from raflora.worker.deidentification.site_search import SiteSearch
@@ -49,6 +50,10 @@ _SEARCHED_FILE = "identifiers.searched"
 _NO_SECRET = bytes(32)  # for data that belongs to no worker
 _SEALED = "`raflora deidentify` wrote {count:,} of the records, so they are not replaced again"
 _CHOSEN = "! identifiers are trained as they are (data.replace_identifiers = false), so every site can read them"
+_NONE_IS_TRUE = (
+    "! no training record would be left, so they stay with those words replaced and not taught: this site teaches "
+    "almost nothing"
+)
 _OLDER_SITE = (
     "! identifiers are trained as they are, since this site began so; to replace them from now on: --set "
     "data.replace_identifiers=true"
@@ -103,7 +108,7 @@ class SiteIdentifiers:
         num_sealed = sum(map(self._sealed.holds, rows))
         if self.is_replacing:
             try:
-                rows, lines = self._replaced(rows, folder)
+                split, lines = self._replaced(split, folder)
             except ConfigError as error:
                 raise DataError(str(error)) from None
         else:
@@ -113,7 +118,7 @@ class SiteIdentifiers:
         lines = [_SEALED.format(count=num_sealed)] * bool(num_sealed) + lines * (num_sealed < len(rows))
         for line in lines:
             log.info(line.removeprefix("! "))
-        return split.with_rows(rows), tuple(lines)
+        return split, tuple(lines)
 
     def lists(self, more: Detectors = Detectors()) -> Search:
         """Return the site's lists, with those of an audit's options. Raises DataError or ConfigError."""
@@ -150,12 +155,13 @@ class SiteIdentifiers:
         except ConfigError as error:
             raise DataError(str(error)) from None
 
-    def _replaced(self, rows: Sequence[Row], folder: Path | None) -> tuple[list[Row], list[str]]:
+    def _replaced(self, split: SiteSplit, folder: Path | None) -> tuple[SiteSplit, list[str]]:
         if self.data.personal_values and self._sealed.originals:
             raise DataError(
                 "data.personal_values: a file of `raflora deidentify` is not replaced again; pass the list to that "
                 "command with --list, or train on the original file"
             )
+        rows = [one.row for one in (*split.train, *split.test)]
         new = list(rows)
         unknown = []
         for number, row in enumerate(rows):
@@ -169,7 +175,19 @@ class SiteIdentifiers:
                 new[unknown[number]] = row
             if self.history.state_dir:
                 self._store(self.history.state_dir, site_page(found, site) if unknown else b"")
-            return new, list(lines_of(found, site))
+            untrue = {unknown[number] for number in found.untrue}
+            kept, lines = self._without(split.with_rows(new), untrue)
+            return kept, [*lines_of(found, site), *lines]
+
+    def _without(self, split: SiteSplit, untrue: Set[int]) -> tuple[SiteSplit, list[str]]:
+        """Leave these records out. A site that has no other training records keeps them, so that it can take part."""
+        rows = [one.row for one in (*split.train, *split.test)]
+        kept = split.only([row for number, row in enumerate(rows) if number not in untrue])
+        if kept.train or not split.train:
+            return kept, []
+        if self.has_budget:  # which does not cover that the other records decide
+            raise DataError(f"data.train: all {UNTRUE.format(count=len(split.train))}")
+        return replace(kept, train=split.train), [_NONE_IS_TRUE]
 
     def _store(self, state_dir: Path, page: bytes) -> None:
         """Write the page and the stamp. Training needs neither, so a full disk does not stop it."""
