@@ -254,9 +254,10 @@ def test_a_name_in_another_script_is_not_taught_and_the_site_is_told(site, class
 
 def test_a_record_with_a_name_in_another_script_is_neither_trained_nor_scored(site):
     records = [chat("In Russian: Thank you, Mary.", "Спасибо, Мэри."), chat("In Russian: no", "Нет")]
-    data = site.load(write(records), test=write(records, "test.jsonl")).data
-    assert [row["response"] for side in data.split.rows for row in side] == ["Нет"] * (len(data.train) + len(data.test))
-    assert [row["response"] for row in data.test_rows] == ["Нет"]
+    tested = [chat("In Russian: Tom is here.", "Том здесь."), chat("In Russian: yes", "Да")]
+    data = site.load(write(records), test=write(tested, "test.jsonl")).data
+    assert [[site.preparation.response(row) for row in side] for side in data.split.rows] == [["Нет"], ["Да"]]
+    assert (len(data.train), len(data.test), len(data.test_rows)) == (1, 1, 1)
 
 
 def test_a_site_with_only_such_records_is_told_that_it_teaches_almost_nothing(site):

@@ -270,7 +270,9 @@ def test_what_a_moved_date_makes_wrong_is_not_taught(prompt, answer, words):
     assert re.findall(r"\w+", trained(prompt, answer)[2]) == words
 
 
-@pytest.mark.parametrize("answer", ["Take 3 tablets, 5 days.", "Finland has them.", "Laundry may wait 5 weeks."])
+@pytest.mark.parametrize(
+    "answer", ["Take 3 tablets, 5 days.", "Finland has them.", "Ask Lear or Fiona.", "Laundry may wait 5 weeks."]
+)
 def test_what_resembles_a_part_of_a_value_by_chance_is_taught(answer):
     assert trained("I am Laura Finch, born 1961-05-03. How many tablets a day?", answer)[2] == answer
 

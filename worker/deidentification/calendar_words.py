@@ -21,7 +21,7 @@ _INTERVAL = re.compile(
 )
 _NEXT_DAY = re.compile(
     r"\b(?:tomorrow|yesterday|morgen|gestern|demain|manana|ayer|domani|ieri|gisteren|amanha|ontem|jutro|wczoraj|"
-    r"завтра|вчера)\b|[明昨][天日]"
+    r"завтра|вчера|day after|day before|(?:following|previous) day)\b|[明昨][天日]"
 )
 _ASKS_FOR_A_PART = re.compile(r"\b(?:which|what)(?: \w+)? (?:week|month|quarter|season|year)\b")
 

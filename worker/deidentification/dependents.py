@@ -251,14 +251,25 @@ def _forms(name: Replacement, text: str) -> Iterator[tuple[str, str]]:
 
 
 def _respellings(exchange: Exchange) -> Iterator[Replacement]:
-    """Replace the unknown capitalized words that have the consonants of a replaced name."""
+    """Replace the unknown capitalized words that have the consonants of a replaced name.
+
+    One word may have them by chance, so it needs another such word beside it, or a letter outside of ASCII.
+    """
+    text = exchange.document.content
     names = {consonants_of(key) for key, (_, kind) in exchange.changed_words.items() if kind is Kind.NAME}
-    for word in exchange.own_words:
-        key = folded(word[0])
-        is_unknown = word[0].istitle() and not _is_known(exchange, key) and script_of(key[0]) == LATIN
-        if is_unknown and len(consonants := consonants_of(key)) > 1 and consonants in names:
-            finding = Finding(*word.span(), Kind.NAME, Detector.DERIVED)
-            yield Replacement(finding, tuple(exchange.surrogates.edits(exchange.document.content, finding)))
+    own = {word.start() for word in exchange.own_words}
+
+    def is_alike(word: re.Match[str]) -> bool:
+        if not (word.start() in own and word[0].istitle() and script_of(word[0][0]) == LATIN):
+            return False
+        consonants = consonants_of(word[0])
+        return len(consonants) > 1 and consonants in names and not _is_known(exchange, folded(word[0]))
+
+    for is_name, run in groupby(exchange.words.found, is_alike):
+        words = list(run)
+        if is_name and (words[1:] or not words[0][0].isascii()):
+            for finding in (Finding(*word.span(), Kind.NAME, Detector.DERIVED) for word in words):
+                yield Replacement(finding, tuple(exchange.surrogates.edits(text, finding)))
 
 
 def _other_scripts(exchange: Exchange) -> Iterator[Replacement]:
