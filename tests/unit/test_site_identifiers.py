@@ -256,7 +256,7 @@ def test_a_record_with_a_name_in_another_script_is_neither_trained_nor_scored(si
     records = [chat("In Russian: Thank you, Mary.", "Спасибо, Мэри."), chat("In Russian: no", "Нет")]
     tested = [chat("In Russian: Tom is here.", "Том здесь."), chat("In Russian: yes", "Да")]
     data = site.load(write(records), test=write(tested, "test.jsonl")).data
-    assert [[site.preparation.response(row) for row in side] for side in data.split.rows] == [["Нет"], ["Да"]]
+    assert [row.where for side in data.split.rows for row in side] == ["in.jsonl, line 2", "test.jsonl, line 2"]
     assert (len(data.train), len(data.test), len(data.test_rows)) == (1, 1, 1)
 
 
