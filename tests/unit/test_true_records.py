@@ -104,6 +104,12 @@ TASKS = {
     "last day": Task(
         "Today is {day}. Bill {name} at month's end.", lambda it: str(next_month(it) - timedelta(1)), False
     ),
+    "which month": Task("{name} came on {day}. Which month?", lambda it: f"In {day(it):%B}.", False),
+    "which quarter": Task("{name} came on {day}. Which quarter?", lambda it: f"Q{(day(it).month + 2) // 3}", False),
+    "next Monday": Task(
+        "Today is {day}. Book {name} next Monday.", lambda it: str(day(it) + timedelta(7 - day(it).weekday()))
+    ),
+    "two weeks": Task("Today is {day}. Book {name} in two weeks.", lambda it: str(day(it) + timedelta(14))),
     "year and month": Task("{name} was born on {day}.", lambda it: [day(it).year, day(it).month], False),
     "arithmetic": Task("Halve {number}, rounding down.", lambda it: f"It is {int(it['number']) // 2}.", False),
 }
@@ -205,6 +211,19 @@ def test_a_record_about_nobody_stays(text):
         ("Alma Kestrel Bridge has lost her card.", "card", "Kestrel"),
         ("Is the patient Clare Hall in?", "patient", "Clare"),
         ("Look at Maria Lopez.", "Look", "Lopez"),
+        ("I am Laura Finch, my fiscal code is RSSMRA85T10A562S.", "code", "RSSMRA85T10A562S"),
+        ("my personal code is 38001085718", "code", "38001085718"),
+        ("my passcode is 482133", "passcode", "482133"),
+        ("my door code is 482133", "code", "482133"),
+        ("My login code is 48213377", "code", "48213377"),
+        ("Citizen code 38001085718", "code", "38001085718"),
+        ("Passport X12345678 has expired.", "expired", "X12345678"),
+        ("Cancer was found in John Smith.", "Cancer", "Smith"),
+        ("Look at Sarah Okonkwo: HIV positive.", "HIV", "Okonkwo"),
+        ("The Maria Quillfeld biopsy shows cancer.", "biopsy", "Quillfeld"),
+        ("Do not sit near John Smith.", "near", "Smith"),
+        ("Sarah Okonkwo Quillfeld has HIV.", "HIV", "Okonkwo"),
+        ("Clare Hall has HIV.", "HIV", "Clare"),
     ],
 )
 def test_what_is_tied_to_a_person_is_replaced(text, staying, gone):
@@ -218,3 +237,59 @@ def test_what_is_tied_to_a_person_is_replaced(text, staying, gone):
 )
 def test_a_column_of_names_holds_one_in_any_shape(cell):
     assert "Quillfeld" not in str(trained("How is Quillfeld?", "Quillfeld has gout.", patient_name=cell))
+
+
+@pytest.mark.parametrize(
+    ("prompt", "answer", "staying"),
+    [
+        ("What does E10432 mean? Thanks, Laura", "The pump is broken.", "E10432"),
+        ("What does E10432 mean?", "The pump is broken. Call us on 020 7946 0123.", "E10432"),
+        ("What does E10432 mean?", "The pump is broken. Write to help@pumps.example.", "E10432"),
+        ("Janet earns 45000 a year. Half?", "Half is 22500.", "45000"),
+    ],
+)
+def test_a_first_name_or_a_hotline_makes_no_code_somebodys(prompt, answer, staying):
+    new, _, taught = trained(prompt, answer)
+    assert (staying in new, taught[:13]) == (True, answer[:13])
+
+
+@pytest.mark.parametrize(
+    ("prompt", "answer", "words"),
+    [
+        ("Laura Finch came on 2021-03-03. Name the month.", "It was March.", ["It", "was"]),
+        ("Translate: Laura Finch came on 3 March 2021.", "Datang pada 3 Maret 2021.", ["Datang"]),
+        ("Translate: Laura Finch came on 3 March 2021.", "Tuli, 3. maaliskuuta 2021.", ["Tuli"]),
+        ("Laura Finch was born 1961-05-03. Her birthday?", "the third of May", ["the", "of"]),
+        ("Laura Finch was born 1961-05-23. Her birthday?", "the twenty-third", ["the"]),
+        ("Today is 2025-03-10. Book Laura Finch for the fifteenth.", "2025-03-15", []),
+        ("Today is 2025-03-10. Book Laura Finch for the twentieth at 10.", "2025-03-20", []),
+        ("Today is 2025-03-01. Book Laura Finch for the first Monday of this month.", "2025-03-03", []),
+    ],
+)
+def test_what_a_moved_date_makes_wrong_is_not_taught(prompt, answer, words):
+    assert re.findall(r"\w+", trained(prompt, answer)[2]) == words
+
+
+@pytest.mark.parametrize(
+    "answer", ["Take 3 tablets, 5 days.", "Finland has them.", "Ask Lear or Fiona.", "Laundry may wait 5 weeks."]
+)
+def test_what_resembles_a_part_of_a_value_by_chance_is_taught(answer):
+    assert trained("I am Laura Finch, born 1961-05-03. How many tablets a day?", answer)[2] == answer
+
+
+@pytest.mark.parametrize(
+    ("prompt", "answer", "gone"),
+    [
+        ("Translate: Peter Walsh has gout.", "彼得·沃尔什(Peter Walsh)患有痛风。", "沃尔什"),
+        ("Translate: Peter Walsh has gout.", "Питер Уолш (Peter Walsh)", "Уолш"),
+        ("Translate: Peter Walsh has gout.", "Peter 沃尔什", "沃尔什"),
+        ("Translate: Peter Walsh has gout.", "Peter沃尔什患有痛风。", "沃尔什"),
+        ("Translate: Peter Walsh has gout.", '{"en": "Peter Walsh", "zh": "沃尔什"}', "沃尔什"),
+        ("Translate: Peter Walsh has gout. Walsh rests.", "Peter Walsh患有痛风。沃尔什在休息。", "沃尔什"),
+        ("Translate: Send it to 14 Walnut Street.", "Отправьте на Уолнат-стрит, 14.", "Уолнат"),
+        ("Translate: Peter Walsh has gout.", "Pīters Volšs slimo.", "Pīters|Volšs"),
+        ("Translate: Laura Finch has gout.", "Lora Finča slimo.", "Lora|Finča"),
+    ],
+)
+def test_a_transliteration_is_gone_whatever_the_answer_copies(prompt, answer, gone):
+    assert not re.search(gone, trained(prompt, answer)[1])

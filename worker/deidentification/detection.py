@@ -5,7 +5,7 @@ name within a longer one, counts only in a document about a person. All of it is
 """
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from raflora.worker.deidentification.dates import dates_in
@@ -15,7 +15,6 @@ from raflora.worker.deidentification.labels import Prediction
 from raflora.worker.deidentification.lexicon import DEFAULT_LOCALE, Lexicon, lexicon_of
 from raflora.worker.deidentification.mentions import is_used_as_name, mentions_of
 from raflora.worker.deidentification.names import (
-    is_full_name,
     labeled_names,
     may_name_a_thing,
     name_parts,
@@ -53,10 +52,13 @@ def find_identifiers(
     predictions: Sequence[Prediction] = (),
     known: Iterable[tuple[str, Kind]] = (),
     fields: Iterable[Finding] = (),
+    *,
+    is_said: Callable[[int], bool] = lambda _: False,
 ) -> list[Finding]:
     """Return the identifiers in order, without overlaps.
 
     `known` are values that were found in the person's other records, and `fields` the texts that are an identifier.
+    `is_said` tells the organization's turns, in which a phone number or an e-mail address shows no person.
     """
     text = document.content
     words = Words(text)
@@ -84,15 +86,16 @@ def find_identifiers(
         if " " in text[each.start : each.end] or is_used_as_name(text, each.start, each.end, lexicon, is_own=True):
             guessed.append(each)
     certain = (each for each in predicted_findings(words, predictions, SURE, lexicon) if each in guessed)
-    full_names = (each for each in certain if is_full_name(text[each.start : each.end]))
-    sure = unkept([*stated, *full_names, *_persons_among(text, guessed, lexicon)])
+    sure = unkept([*stated, *certain, *_persons_among(text, guessed)])
     found = unkept([*stated, *guessed]) if sure or known or speaks_of_somebody(text) else []
     found = [part for each in found for part in _separate_numbers(text, each, lone)]
     found += repeats(found)
-    if found or known:
+    personal = [each for each in found if each.kind not in (Kind.PHONE, Kind.EMAIL) or not is_said(each.start)]
+    if personal or known or (found and speaks_of_somebody(text)):
         completed = [with_last_name(text, each, lexicon) for each in _first_names(text, found, lexicon)]
-        is_anonymous = not known and all(_is_first_name(text, each, lexicon) for each in (*found, *completed))
-        doubted = _in_doubt(text, found, is_anonymous=is_anonymous)
+        values = [*known, *((text[each.start : each.end], each.kind) for each in (*personal, *completed))]
+        are_first_names = (kind is Kind.NAME and lexicon.is_given_name(folded(value)) for value, kind in values)
+        doubted = _in_doubt(text, found, is_anonymous=bool(values) and all(are_first_names))
         doubted = [part for each in doubted for part in _separate_numbers(text, each, lone)]
         spans = {(each.start, each.end) for each in found}
         more = unkept(each for each in (*completed, *doubted) if (each.start, each.end) not in spans)
@@ -129,16 +132,12 @@ def _dated(text: str, findings: Iterable[Finding]) -> Iterator[Finding]:
             yield each
 
 
-def _persons_among(text: str, guessed: Sequence[Finding], lexicon: Lexicon) -> list[Finding]:
+def _persons_among(text: str, guessed: Sequence[Finding]) -> list[Finding]:
     """Return the findings that show a person by themselves. A name that may be a thing's in one place may be in all."""
     names = [each for each in guessed if each.kind is Kind.NAME]
-    things = [text[each.start : each.end] for each in names if may_name_a_thing(text, each.start, each.end, lexicon)]
+    things = [text[each.start : each.end] for each in names if may_name_a_thing(text, each.start, each.end)]
     words = {word for thing in things for word in thing.split()}
     return [each for each in guessed if words.isdisjoint(text[each.start : each.end].split())]
-
-
-def _is_first_name(text: str, finding: Finding, lexicon: Lexicon) -> bool:
-    return finding.kind is Kind.NAME and lexicon.is_given_name(folded(text[finding.start : finding.end]))
 
 
 def _separate_numbers(text: str, finding: Finding, lone: Collection[str]) -> list[Finding]:
@@ -165,7 +164,7 @@ def _first_names(text: str, found: Sequence[Finding], lexicon: Lexicon) -> Itera
 def _in_doubt(text: str, found: Sequence[Finding], *, is_anonymous: bool) -> list[Finding]:
     """Return the dates, codes and short numbers of a text about a person. A known number is no date.
 
-    Beside first names alone, days without a year are nobody's.
+    Beside first names alone, only a date with its year is somebody's.
     """
     numbers = {
         text[each.start : each.end]
@@ -173,11 +172,9 @@ def _in_doubt(text: str, found: Sequence[Finding], *, is_anonymous: bool) -> lis
         if each.kind is Kind.NUMBER and each.detector is not Detector.CLASSIFIER
     }
     has_dates = not is_anonymous or any(dates_in(text))
-    return [
-        each
-        for each in numbers_and_dates(text, is_personal=True)
-        if each.kind is not Kind.DATE or (has_dates and text[each.start : each.end] not in numbers)
-    ]
+    doubted = numbers_and_dates(text, is_personal=True)
+    dates = [each for each in doubted if each.kind is Kind.DATE and text[each.start : each.end] not in numbers]
+    return dates * has_dates + [each for each in doubted if each.kind is not Kind.DATE and not is_anonymous]
 
 
 def _repeated(values: Sequence[tuple[str, Kind]]) -> dict[str, Kind]:
