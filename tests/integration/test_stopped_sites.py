@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import shutil
 import sqlite3
 from contextlib import closing
@@ -43,6 +44,17 @@ def examples_of(site):
     return [file.read_all().to_pylist() for file in files]
 
 
+def trained_of(site):
+    """Return each example's text and targets. An invented surname now has its original's length, and is no target."""
+    decode = AutoTokenizer.from_pretrained("model").decode
+
+    def read(example):
+        text = re.sub(r"Mr\. (?!Quill)\w+", "Mr. X", decode(example["input_ids"]))
+        return text, [each for each in example["labels"] if each >= 0]
+
+    return [list(map(read, side)) for side in examples_of(site)]
+
+
 def split_of(site):
     return [Path(site, name).read_bytes() for name in ("split.json", "used-records.bin")]
 
@@ -68,7 +80,7 @@ async def test_it_goes_on_with_the_same_records_and_split(revision, mode, tmp_pa
     unpack(tmp_path, name_of(revision, mode))
     sites = SITES[mode]
     events = journal()
-    stored = {site: (examples_of(site), split_of(site), read_entries(Path(site))[0]) for site in sites}
+    stored = {site: (trained_of(site), split_of(site), read_entries(Path(site))[0]) for site in sites}
     paid = ledger_of("b") if mode == "plain" else []
     texts = AutoTokenizer.from_pretrained("model").batch_decode([each["input_ids"] for each in examples_of("a")[0]])
     assert any("Mr. Quilleey on 202-555-0101" in text for text in texts) == (revision == REVISION)
@@ -82,7 +94,7 @@ async def test_it_goes_on_with_the_same_records_and_split(revision, mode, tmp_pa
     kinds = [kind for kind, _ in journal()]
     assert (kinds.count("AdapterPublished"), kinds.count("RoundAbandoned")) == (3, 0)
     for site, (examples, split, sent) in stored.items():
-        assert (examples_of(site), split_of(site)) == (examples, split)
+        assert (trained_of(site), split_of(site)) == (examples, split)
         entries = read_entries(Path(site))[0]
         assert entries[: len(sent)] == sent
         updates = {(entry["round"], entry["words"] == MASKED) for entry in entries if entry["kind"] == "update"}
