@@ -220,7 +220,8 @@ async def site_with_a_list(run, name, *settings):
     await asyncio.to_thread(Path(f"{name}.jsonl").write_text, "\n".join(map(json.dumps, rows)))
     token = (await run("site", "add", name, "--folder", "fed")).out.strip()
     joining = JoinOptions(token, Path(f"{name}.jsonl"), "model", rank=4, yes=True)
-    return settings_of(WorkerConfig, await ensure_settings(joining, ("compared_prompts=0", *settings))), rows
+    own = "compared_prompts=0", "data.teaches=facts", *settings
+    return settings_of(WorkerConfig, await ensure_settings(joining, own)), rows
 
 
 @pytest.mark.parametrize("flags", [("--secure-aggregation",), ()], ids=["secure", "plain"])
