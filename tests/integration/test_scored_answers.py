@@ -85,6 +85,7 @@ async def check_a_restart_keeps_the_download_and_other_files(site):
         await work(site)
         assert any(site.state_dir.glob("best-download/*"))
         await work(site)  # completes the remainder
+        await work(site)  # completes the exported weights
         await work(site)  # has nothing left to download
     finally:
         failpoints.arm(None)

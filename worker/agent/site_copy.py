@@ -116,7 +116,8 @@ class SiteCopy:
             log.warning(_NO_COPY, why=str(error))
         except Exception:
             log.exception(_NO_COPY)  # the federation succeeded, so the worker must not fail
-        await asyncio.to_thread(shutil.rmtree, context.config.state_dir / _WHOLE, ignore_errors=True)
+        else:  # otherwise the next start goes on with the download
+            await asyncio.to_thread(shutil.rmtree, context.config.state_dir / _WHOLE, ignore_errors=True)
         if task_spec(self._task).writes_text and not self._identifiers:
             self._identifiers = log_untested("the site has no copy of the federation's adapter")
 
