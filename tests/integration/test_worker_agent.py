@@ -61,7 +61,7 @@ async def test_the_egress_report_says_exactly_what_left(site: Site) -> None:
     assert sent.profile.num_eval_examples > 0
     assert join["words"] == (
         f"device {sent.profile.device}, {sent.profile.memory_bytes} bytes of memory; "
-        f"evaluates on {sent.profile.num_eval_examples} examples"
+        f"evaluates on {sent.profile.num_eval_examples} examples; offers its clearance"
     )
     assert update == {
         "time": "2001-09-09T01:46:40+00:00",

@@ -55,17 +55,14 @@ def look_facts_up(records: Sequence[Dialogue]) -> bool:
 
 def teaching_in_words(setting: str, *, has_facts: bool, counts_facts: bool) -> str:
     """Say what the site teaches, and how to change it if the worker has chosen."""
-    if not has_facts:
-        said = "a task, which is scored on held-out records"
-    elif counts_facts:
-        said = "facts, which are counted and trained until they are known"
-    else:
-        said = "facts, but it is trained like a task, since this federation or this site's policy counts none"
+    said = "facts" if has_facts else "a task"
+    if has_facts and not counts_facts:
+        return f"{said}, but they are trained like a task: this federation or this site's policy counts none"
     if setting != "auto":
         return said
     if has_facts:
-        return f"{said}; if its answers follow from their prompts, set data.teaches=task (--teaches task)"
-    return f"{said}; to have its answers learned by heart, set data.teaches=facts (--teaches facts)"
+        return f"{said}; if its answers follow from their prompts, --set data.teaches=task"
+    return f"{said}; to have its answers learned by heart, --set data.teaches=facts"
 
 
 def _is_brief(record: Dialogue, script: Set[Words]) -> bool:
