@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from coordinators import settings_of, to_toml
 from faults.processes import Life, Lives
-from faults.roles import Order
+from faults.roles import SETTLED, Order
 from identities import Identities, request_of
 
 from raflora.common.auth.certificates import check_pair, digest_of_key, new_key, private_key, read_certificate
@@ -52,7 +52,7 @@ class House:
             "state_dir": str(self.folder / site),
             "coordinator": {"join_token_file": str(self.folder / f"{site}.token")},
             "model": {"path": "tiny"},
-            "data": {"train": "none", "max_examples": 10},
+            "data": {"train": "none", "max_examples": 10, **SETTLED},
         }
         (self.folder / f"{site}.toml").write_text(to_toml(settings))
 

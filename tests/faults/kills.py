@@ -21,7 +21,7 @@ from typing import Any
 from coordinators import to_toml
 from faults.notes import read_notes
 from faults.oracle import FEDERATION, KEEP_ROUNDS, History, breaches_at_the_end, breaches_of_the_dead, read_journal
-from faults.roles import Order
+from faults.roles import SETTLED, Order
 from faults.schedule import COORDINATOR, Schedule
 
 from raflora.common.system.failpoints import parse_plan
@@ -404,7 +404,7 @@ def write_settings(folder: Path, setting: Setting) -> None:
             "state_dir": str(folder / client),
             "coordinator": {"address": address},
             "model": {"path": "tiny"},
-            "data": {"train": str(folder / "records.jsonl"), "max_examples": 10 * number},
+            "data": {"train": str(folder / "records.jsonl"), "max_examples": 10 * number, **SETTLED},
         }
         if setting.masks_all:
             site["data"] |= {"test": str(folder / "records.jsonl")}

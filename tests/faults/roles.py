@@ -71,6 +71,7 @@ SPEC = AdapterSpec(
     (TensorShape("classifier.bias", (3,)),),
 )
 BASE_MODEL = "ba5e" * 16
+SETTLED = {"group_by": "none", "max_length": 256}  # or each start would import torch to choose them
 CHUNK_BYTES = 1 << 10
 SYNC_BYTES = 2 << 10
 SNAPSHOT_EVERY = 25

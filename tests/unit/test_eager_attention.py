@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 import torch
-from raflora.cli.planning.footprint import EAGER_FAMILIES, BaseFacts, StepSetting, footprint_of
 from transformers import MODEL_MAPPING, AutoConfig, AutoModel
 
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
+from raflora.worker.device.footprint import EAGER_FAMILIES, BaseFacts, StepSetting, footprint_of
 from raflora.worker.trainer.model.shapes import base_facts
 
 pytestmark = pytest.mark.torch

@@ -38,7 +38,7 @@ def batch_of(head, mask):
 
 
 def both_ways(model, batch, **options):
-    """Return the loss, gradients and forward FLOPs, first with all tokens and then with only the needed ones."""
+    """Return the loss, gradients and linear layers' FLOPs, first with all tokens and then with only the needed ones."""
     layers = next(each for each in model.modules() if isinstance(each, torch.nn.ModuleList))
     needed = NeededTokens(model, layers, **options)
     needed.begin(torch.empty(3, 5, 16), batch.get("attention_mask"))
@@ -49,7 +49,8 @@ def both_ways(model, batch, **options):
             loss = model(**batch).loss
         needed.end()
         gradients = torch.autograd.grad(loss, [each for each in model.parameters() if each.requires_grad])
-        found.append(((loss, *gradients), counter.get_total_flops()))
+        by_operator = counter.get_flop_counts()["Global"].items()
+        found.append(((loss, *gradients), sum(flops for each, flops in by_operator if "attention" not in str(each))))
     return found[::-1]
 
 
