@@ -45,12 +45,12 @@ def examples_of(site):
 
 
 def trained_of(site):
-    """Return each example's text and targets. An invented surname now has its original's length, and is no target."""
+    """Return each example's text and taught words. An invented surname now has its original's length, and is no target."""
     decode = AutoTokenizer.from_pretrained("model").decode
 
     def read(example):
         text = re.sub(r"Mr\. (?!Quill)\w+", "Mr. X", decode(example["input_ids"]))
-        return text, [each for each in example["labels"] if each >= 0]
+        return text, decode([each for each in example["labels"] if each >= 0]).split()
 
     return [list(map(read, side)) for side in examples_of(site)]
 

@@ -112,12 +112,11 @@ class SiteCopy:
                     await write_answer_page(context, given, name, opt_outs)
             if not is_start:
                 await asyncio.to_thread(shutil.rmtree, download, ignore_errors=True)
+            await asyncio.to_thread(shutil.rmtree, context.config.state_dir / _WHOLE, ignore_errors=True)
         except (RafloraError, OSError) as error:
             log.warning(_NO_COPY, why=str(error))
         except Exception:
             log.exception(_NO_COPY)  # the federation succeeded, so the worker must not fail
-        else:  # otherwise the next start goes on with the download
-            await asyncio.to_thread(shutil.rmtree, context.config.state_dir / _WHOLE, ignore_errors=True)
         if task_spec(self._task).writes_text and not self._identifiers:
             self._identifiers = log_untested("the site has no copy of the federation's adapter")
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from raflora.common.errors import ConfigError
-from raflora.common.system.durable import write_durably
+from raflora.common.system.durable import sweep_parts, write_durably
 from raflora.worker.config import DataConfig, WorkerConfig
 
 FILE = "chosen-settings.json"
@@ -15,6 +15,7 @@ _GROUPS = {"group_column", "group_by"}  # either one settles both
 
 def write_choices(state_dir: Path, chosen: Mapping[str, Any]) -> None:
     """Store these keys of `[data]` in place of any earlier ones."""
+    sweep_parts(state_dir, FILE)
     write_durably(state_dir / FILE, json.dumps(chosen, indent=1, default=str).encode(), mode=0o600)
 
 
