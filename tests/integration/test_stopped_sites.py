@@ -45,7 +45,7 @@ def examples_of(site):
 
 
 def trained_of(site):
-    """Return each example's text and taught words. An invented surname now has its original's length, and is no target."""
+    """Return each example's text and taught words. Invented surnames differ by release, and are not taught."""
     decode = AutoTokenizer.from_pretrained("model").decode
 
     def read(example):

@@ -22,7 +22,7 @@ def logging_bar(model: str, now: Callable[[], float] = time.monotonic) -> type[t
 
     class Bar(tqdm):
         def __init__(self, *args: Any, **kwargs: Any) -> None:
-            super().__init__(*args, **kwargs | {"disable": True})
+            super().__init__(*args, **kwargs | {"disable": True})  # type: ignore[no-untyped-call]
             self._counts_bytes = kwargs.get("unit") == "B"
             self._done = 0
 
