@@ -165,6 +165,8 @@ async def data_lines(
         return [f"{NOT_COUNTED}: {plain(str(error))}"]
     task = handshake.model.task
     lines = [*_counts(found.summary, class_names(task, handshake.model.labels), task)]
+    if found.num_test_groups and not (config.data.test or config.data.has_groups or config.evaluator):
+        lines[0] += f"; {found.num_test_groups:,} more are held out"
     if found.teaches:
         lines.append(f"the file teaches {found.teaches}")
     if found.opt_outs:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from raflora.cli.results.origin import Origin
-from raflora.common.reports import leakage
+from raflora.common.reports import clearance, leakage
 from raflora.common.reports.leakage import Attack, Findings, Verdict
 from raflora.common.reports.protection import SiteRecord, unit_in_words
 from raflora.common.reports.report import Estimate
@@ -65,7 +65,16 @@ def privacy_facts(origin: Origin) -> dict[str, str]:
         facts["Withdrawals"] = f"{len(gone)}; this adapter holds data of {held or 'none'} of them" if gone else "none"
     if section is not None and (found := section.leakage) is not None:
         facts["Leakage test"] = f"{found.verdict} {coverage(section.sites)}. {' '.join(findings_sentences(found))}"
+    if section is not None and (reports := _own_tests(section.sites)):
+        facts["Leakage test"] = f"{facts['Leakage test']} {reports}" if section.leakage else reports
     return facts
+
+
+def _own_tests(sites: Sequence[SiteRecord]) -> str:
+    """Say what the sites report of their own tests."""
+    words = [site.clearance for site in sites if site.holds_data]
+    reports = ((words.count(word), text) for word, text in clearance.IN_WORDS.items())
+    return " ".join(f"{count} of {len(words)} sites report that it {text}." for count, text in reports if count)
 
 
 def privacy_tables(origin: Origin) -> list[Sequence[Sequence[str]]]:
@@ -103,7 +112,8 @@ def site_rows(sites: Sequence[SiteRecord]) -> list[tuple[str, ...]]:
             unit = unit_in_words(site.unit, site.group_by)
             budget = f"epsilon {site.epsilon:g}, delta {site.delta:.2g}, {unit}{', shared noise' * site.shares_noise}"
         name = site.client_id + ", withdrawn" * site.has_withdrawn
-        tested = "tested" if site.is_tested else "not tested"
+        own = {clearance.CLEARED: "passed its own test", clearance.LEAKAGE: "failed its own test"}
+        tested = "tested" if site.is_tested else own.get(site.clearance, "not tested")
         rows.append((name, ", ".join(held) or "none", budget, tested))
     return rows
 

@@ -81,9 +81,9 @@ SUMMED = "the coordinator sees this only summed over at least {} organizations"
 def describe_too_few(found: int, fewest: int, *, is_private: bool) -> str:
     """Say that secure aggregation lacks organizations, and how a federation runs with fewer."""
     return (
-        f"secure aggregation needs {fewest} organizations, and has {found}: add more with `raflora site add`, or let "
-        f"the operator read each update in a new federation from `raflora init --no-secure-aggregation`"
-        f"{' without --epsilon' * is_private}"
+        f"secure aggregation needs {fewest} organizations, and has {found}: add more with `raflora site add` and "
+        "start their workers, or let the operator read each update in a new federation from "
+        f"`raflora init --no-secure-aggregation`{' without --epsilon' * is_private}"
     )
 
 

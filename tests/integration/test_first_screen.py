@@ -175,14 +175,15 @@ async def test_the_overview_the_record_and_the_status_open_with_the_same_answers
         record = look_at_record(browser)
     with coordinating(tmp_path):
         status = await run(capsys, "status", "--more", *OPERATOR)
-        await run(capsys, *proposed, *(() if proposed[0] == "docs" else OPERATOR))
+        await run(capsys, *proposed)
     (tmp_path / "status.txt").write_text(status)
     assert while_running != overview
     assert ("can repeat training texts" in overview) == (task == "causal-lm" and mode != "private")
     answers = " ".join(status.split("\n\n")[1].replace("`", "").split())
-    assert (" ".join((*proposed, *OPERATOR)) in answers) == (proposed[0] != "docs")
+    command, *connection = " ".join(proposed).partition(" --coordinator")
+    assert (" ".join((command, *OPERATOR)) in answers) == (proposed[0] != "docs")
     assert all(each in record for each in (headline, PROTECTION[mode], "north", "south", "west"))
     assert ("Worst site" in record) == ("Worst site" in overview) == (mode == "plain")
     assert record.count("Measured in round") == 1
     assert not any(each in record for each in ("raflora ", "undefined", "NaN", "null"))
-    assert overview == answers.replace(" ".join(("", *OPERATOR)), "")
+    assert overview.replace("".join(connection), "") == answers.replace(" ".join(("", *OPERATOR)), "")

@@ -16,7 +16,10 @@ _GROUPS = {"group_column", "group_by"}  # either one settles both
 def write_choices(state_dir: Path, chosen: Mapping[str, Any]) -> None:
     """Store these keys of `[data]` in place of any earlier ones."""
     sweep_parts(state_dir, FILE)
-    write_durably(state_dir / FILE, json.dumps(chosen, indent=1, default=str).encode(), mode=0o600)
+    if chosen:
+        write_durably(state_dir / FILE, json.dumps(chosen, indent=1, default=str).encode(), mode=0o600)
+    else:
+        (state_dir / FILE).unlink(missing_ok=True)
 
 
 def with_choices(config: WorkerConfig) -> WorkerConfig:
