@@ -56,9 +56,9 @@ def set_up_ledger(config: WorkerConfig) -> None:
         with suppress(OSError):  # a service may have no home folder; its operator sets privacy_ledger
             _notes_of(data).mkdir(parents=True, exist_ok=True)
             fcntl.flock(held.enter_context((_notes_of(data) / "lock").open("ab")), fcntl.LOCK_EX)
-        if config.privacy_ledger is None and entries_in(config.state_dir):
+        if config.privacy_ledger is None and _has_entries(config.state_dir):
             for each in _others(config):
-                if _has_entries(each.ledger) and not is_same_ledger(config.state_dir, each.ledger.parent):
+                if _has_entries(each.ledger.parent) and not is_same_ledger(config.state_dir, each.ledger.parent):
                     raise separate_budgets(each.ledger)
         elif config.privacy_ledger is None and (other := worker_with_same_data(config)):
             share_ledger(config.state_dir, other.ledger)
@@ -74,7 +74,7 @@ def worker_with_same_data(config: WorkerConfig) -> OtherWorker | None:
     """
     return max(
         _others(config),
-        key=lambda other: (_has_entries(other.ledger), is_same_ledger(config.state_dir, other.ledger.parent)),
+        key=lambda other: (_has_entries(other.ledger.parent), is_same_ledger(config.state_dir, other.ledger.parent)),
         default=None,
     )
 
@@ -105,9 +105,9 @@ def _others(config: WorkerConfig) -> Iterator[OtherWorker]:
                 yield OtherWorker(ledger_file(other), note["opt_out"])
 
 
-def _has_entries(ledger: Path) -> bool:
+def _has_entries(state_dir: Path) -> bool:
     try:
-        return bool(entries_in(ledger.parent))
+        return bool(entries_in(state_dir))
     except LedgerDamaged:  # it may have had any
         return True
 
