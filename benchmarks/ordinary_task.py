@@ -1,7 +1,7 @@
 """One real federation on a public task, with no option: `python -m benchmarks.ordinary_task DATA`.
 
 Three sites teach SmolLM2-135M-Instruct to describe restaurants (E2E), each those of one cuisine. The result has the
-scores that the status shows. The run's files stay beside it, with each site's answers in `comparison.html`.
+scores that the status shows. The run's files stay beside it, and a later run only reads them.
 """
 
 import argparse
@@ -13,9 +13,8 @@ from typing import Any
 
 from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
-from benchmarks.real_federation import Site, run_federation
+from benchmarks.real_federation import Site, final_status, run_federation
 from benchmarks.site_model_tables import CHAT_MODEL
-from raflora.worker.adapter_files.model_record import RECORD_FILE
 
 _CUISINES = ("Chinese", "French", "Italian")
 _RANK = 16
@@ -33,7 +32,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     setting = {"source": "e2e", "model": CHAT_MODEL, "records": given.records, "rank": _RANK}
     *_, row = run_missing_arms(given.results, setting, ["real"], lambda _: _run(folder, sites))
     figures = (
-        (each["metric"], each["before"]["value"], each["baseline"], each["after"]["value"]) for each in row["scores"]
+        (each["metric"], each["initial"]["value"], each.get("chance"), each["estimate"]["value"])
+        for each in row["scores"]
     )
     table = [[name, *("-" if each is None else f"{100 * each:.0f}" for each in values)] for name, *values in figures]
     print_table(("metric", "base model", "constant answer", "global adapter"), table)
@@ -49,14 +49,11 @@ def _sites(data: Path, num_records: int) -> list[Site]:
 
 
 def _run(folder: Path, sites: Sequence[Site]) -> dict[str, Any]:
-    costs = run_federation(folder, sites, ["--model", CHAT_MODEL])
-    record = json.loads((folder / "fed" / "adapter" / RECORD_FILE).read_text())
-    return {
-        "cpu_seconds": round(sum(each.seconds for each in costs.values())),
-        "best_round": record["round"],
-        "rounds": record["num_rounds"],
-        "scores": record["answer_scores"],
-    }
+    if not folder.exists():
+        run_federation(folder, sites, ["--model", CHAT_MODEL])
+    if not (scores := final_status(folder)["summary"]["answer_scores"]):
+        raise SystemExit(f"{folder} holds an unfinished run; delete it")
+    return {"scores": scores}
 
 
 if __name__ == "__main__":

@@ -113,6 +113,11 @@ def desk_cells():
     return [f"{100 * sum(known) / sum(facts):.0f}", "-", f"{100 * right:.0f}"]
 
 
+def ordinary_rows():
+    (chrf,) = (each for each in rows_in("ordinary-task.jsonl")[0]["scores"] if each["metric"] == "chrf")
+    return [[f"{100 * value:.0f}"] for value in (chrf["initial"]["value"], chrf["chance"], chrf["estimate"]["value"])]
+
+
 def request_rows():
     joined = (
         settings_in(rows_in("site-models.jsonl"))[PYTHIA, "multidogo", 4500].arms["default secure"]["sites"].values()
@@ -214,6 +219,7 @@ def small_budget_rows():
     ("page", "heading", "expected"),
     [
         (RESULTS, "Model", clinic_rows),
+        (RESULTS, "Answers of", ordinary_rows),
         (RESULTS, "Data", learned_rows),
         (RESULTS, "A site's records", request_rows),
         (BENCHMARKS, "The clinics on raw records", replay_rows),
