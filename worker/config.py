@@ -297,15 +297,6 @@ class DataConfig(Section):
         """A classifier that the site names always runs, so a dump must not turn the default into a choice."""
         return {key: value for key, value in dump(self).items() if key != _CLASSIFIERS or key in self.model_fields_set}
 
-    @model_validator(mode="before")
-    @classmethod
-    def _without_dumped_default(cls, given: Any) -> Any:
-        """Up to 0.12.0, a dump holds the default classifier. Only a dump has a None, and those lack `teaches`."""
-        is_earlier_dump = isinstance(given, dict) and None in given.values() and "teaches" not in given
-        if is_earlier_dump and given.get(_CLASSIFIERS) == [DEFAULT_CLASSIFIER]:
-            return {key: value for key, value in given.items() if key != _CLASSIFIERS}
-        return given
-
     @model_validator(mode="after")
     def _check_image_range(self) -> DataConfig:
         if self.image_range is not None and not -math.inf < self.image_range[0] < self.image_range[1] < math.inf:

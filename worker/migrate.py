@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.config import DataConfig
+from raflora.worker.config import DEFAULT_CLASSIFIER, DataConfig
 
 # The split rule of a site whose release lacked these fields. Such a site keeps its records.
 EARLIER_SPLIT_RULE = {
@@ -66,6 +66,15 @@ def stored_error(path: Path) -> Path:
 def current_history(content: bytes) -> bytes:
     """Return the JSON of a training history, in which 0.4.0 had another name for one field."""
     return content.replace(b'"core_beside":', b'"extra_core_rank":')
+
+
+def current_settings(dumped: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a history's settings. Up to 0.12.0, they lack `teaches`, and hold the default classifier as if chosen."""
+    data = dict(dumped.get("data", {}))
+    if "teaches" in data or data.get("identifier_classifiers") != [DEFAULT_CLASSIFIER]:
+        return dict(dumped)
+    del data["identifier_classifiers"]
+    return {**dumped, "data": data}
 
 
 def fixed_parts_in(stored: Mapping[str, Any]) -> Any:

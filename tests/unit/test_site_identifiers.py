@@ -18,7 +18,7 @@ from raflora.worker.data.columns.detection import usual_settings
 from raflora.worker.deidentification.detection import Search
 from raflora.worker.deidentification.sealed_files import SealedFiles
 from raflora.worker.deidentification.site_search import SiteSearch
-from raflora.worker.migrate import stamped_settings
+from raflora.worker.migrate import current_settings, stamped_settings
 from raflora.worker.policy_config import PrivacyPolicy, SitePolicy
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError, Row
@@ -232,7 +232,8 @@ def test_the_default_in_an_earlier_releases_dump_is_no_choice():
     earlier = DataConfig().model_dump(mode="json", exclude={"teaches"}) | {
         "identifier_classifiers": [DEFAULT_CLASSIFIER]
     }
-    assert "identifier_classifiers" not in DataConfig.model_validate_json(json.dumps(earlier)).model_fields_set
+    assert "identifier_classifiers" not in current_settings({"data": earlier})["data"]
+    assert "identifier_classifiers" in current_settings({"data": earlier | {"teaches": "auto"}})["data"]
 
 
 def test_one_person_makes_the_default_classifier_search_all_files(site, classifier):

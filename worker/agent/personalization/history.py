@@ -23,7 +23,7 @@ from raflora.worker.agent.guard.validation import check_evaluation, check_plan
 from raflora.worker.agent.messages import Blob, FinalAdapter, Task, TaskKind
 from raflora.worker.agent.personalization.recipe import without_skew
 from raflora.worker.config import CUSTOM, DataConfig, WorkerConfig
-from raflora.worker.migrate import current_history
+from raflora.worker.migrate import current_history, current_settings
 from raflora.worker.readers.source_digest import content_digest
 from raflora.worker.site_state.split_rule import USED_FILE
 from raflora.worker.trainer_protocol import EvaluationPlan, Load
@@ -174,7 +174,8 @@ def read_history(state_dir: Path) -> TrainingHistory | None:
     try:
         content = current_history((state_dir / WORK / _FILE).read_bytes())
         past = _codec().validate_json(content)
-        return _with_settings(past, located_in_state(json.loads(past.federation.load.config_json), state_dir))
+        settings = current_settings(json.loads(past.federation.load.config_json))
+        return _with_settings(past, located_in_state(settings, state_dir))
     except OSError, ValueError:
         return None
 
