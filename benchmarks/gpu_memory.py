@@ -42,7 +42,8 @@ from raflora.worker.trainer.dry_run import longest_conversations, longest_exampl
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.out_of_memory import free_memory
 from raflora.worker.trainer.quiet import silence_libraries
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import ModelOrder
 
 TIES_EMBEDDINGS = {"llama-3.1-8b": False, "llama-3.2-3b": True}

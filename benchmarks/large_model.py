@@ -53,7 +53,8 @@ from raflora.worker.trainer.model.task_files import read_drift, read_remainder, 
 from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer.tasks.registry import task_named
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import Privacy, RemainderFile, Train
 
 RANK = 4

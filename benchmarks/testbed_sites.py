@@ -88,7 +88,7 @@ def load_chats(
     with TemporaryDirectory() as folder:
         file = Path(folder) / "records.jsonl"
         file.write_text("".join(json.dumps(chat) + "\n" for split in splits for chat in split))
-        config = DataConfig(train=str(file), test=str(file), batch_by_length=True)  # as joining sets it
+        config = DataConfig(train=str(file), test=str(file))
         preparation = model.task.prepare(model.folder, model.base, model.labels, config)
         loaded = load_data(config, preparation, seed=0, offline=True, task=TASK)
     if targets:

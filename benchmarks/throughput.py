@@ -36,7 +36,8 @@ from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer.replay.source import ReplaySource
 from raflora.worker.trainer.tasks.task import tokenizer_in
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import ModelOrder
 
 RANK = 8
@@ -102,7 +103,7 @@ def _worker(folder: Path, chats: Path, *, global_rank: int, has_replay: bool) ->
     keep_freed_tensors()
     order = ModelOrder("causal-lm", (), ("all-linear",), (), RANK, 0, extra_core_rank=global_rank)
     model = load_model(ModelConfig(path=str(folder), device="cpu", dtype="float32"), order)
-    config = DataConfig(max_length=MAX_LENGTH, batch_by_length=True)  # as joining sets it
+    config = DataConfig(max_length=MAX_LENGTH)
     preparation = model.task.prepare(folder, model.base, (), config)
     examples = preparation.examples(list(read_rows(chats)), is_training=True).examples
     put_adapter(model, RANK, global_rank - RANK, has_extra_core=True)

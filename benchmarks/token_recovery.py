@@ -40,7 +40,8 @@ from raflora.worker.trainer.modes import adapters_off, evaluation_mode
 from raflora.worker.trainer.moments_and_sketches.basis_sketch import collect_sketch
 from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
 from raflora.worker.trainer.quiet import silence_libraries
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import ModelOrder
 
 MODEL = "distilbert/distilgpt2"

@@ -283,8 +283,7 @@ class DataConfig(Section):
     packing: bool = False
     """Use sequence packing for language models: put several examples into one sequence of up to `max_length` tokens."""
     batch_by_length: bool = False
-    """Form a causal language model's micro-batches from examples of similar lengths, which saves padding. Each
-    optimizer step keeps its examples, and thus its gradient. Joining sets it."""
+    """Ignored. Joining has written it into the settings of older sites, whose stored work is named after it."""
     max_length: int = Field(default=256, ge=8, le=MAX_LENGTH)
     """Maximum sequence length in tokens. Longer texts are truncated, and an example that would lose its entire
     response is dropped. Unless it is set, the site's first start chooses it from the records, the model and the

@@ -35,7 +35,7 @@ def save_model(folder: Path, **sizes: Any) -> Path:
 
 
 def stock_trainer(model: Path, chats: Path, peft_config: Any = None, **settings: Any) -> Any:
-    """Return trl's SFTTrainer for the file, in float32 on the CPU. Creating it prepares the chats."""
+    """Return trl's SFTTrainer for the file, by default on the CPU. Creating it prepares the chats."""
     from datasets import load_dataset  # noqa: PLC0415
     from trl.trainer.sft_config import SFTConfig  # noqa: PLC0415
     from trl.trainer.sft_trainer import SFTTrainer  # noqa: PLC0415
@@ -45,7 +45,7 @@ def stock_trainer(model: Path, chats: Path, peft_config: Any = None, **settings:
             return
 
     scratch = str(chats.with_suffix(".trl"))
-    settings |= {"use_cpu": True, "bf16": False, "activation_checkpointing": False, "disable_tqdm": True}
+    settings = {"use_cpu": True, "bf16": False, "activation_checkpointing": False, "disable_tqdm": True} | settings
     settings |= {"save_strategy": "no", "report_to": "none", "logging_strategy": "no"}
     records = load_dataset("json", data_files=str(chats), split="train", cache_dir=scratch)
     return Silent(str(model), SFTConfig(scratch, **settings), train_dataset=records, peft_config=peft_config)

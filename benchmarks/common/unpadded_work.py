@@ -10,7 +10,7 @@ from raflora.simulation.clients.local_work import ExampleScores, LocalTask, Loca
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.partition import Indices
 from raflora.worker.trainer.model.adapter import AdaptedModel
-from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator
+from raflora.worker.trainer.tasks.language.objective import LanguageCollator
 
 
 class UnpaddedWork(TorchWork):

@@ -132,7 +132,7 @@ def detected(draft: WorkerConfig, handshake: HandshakeResult) -> Findings:
     added |= {MAX_LENGTH: IMAGE_TEXT_TOKENS} if task == IMAGE_TEXT else {}
     if task == CAUSAL_LM and not has_trained:
         is_plain_text = Table(task, labels, rows, found.applied_to(draft.data)).format == TEXT
-        added |= {"data.batch_by_length": True} | ({"data.documents": True} if is_plain_text else {})
+        added |= {"data.documents": True} if is_plain_text else {}
     return Findings(added, [*_examples(rows, found, labels, task, draft.data), *advice])
 
 

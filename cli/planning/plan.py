@@ -410,13 +410,12 @@ def _setting_of(
         quantization=quantization,
         checkpoints_gradients=checkpoints,
         is_language_model=spec.target in (Target.TEXT, Target.PREFERENCE),
-        has_whole_logits=spec.target is Target.PREFERENCE or spec.is_encoder_decoder,
+        has_whole_logits=spec.is_encoder_decoder,
         freezes_lora_A=make_method(config.aggregation.options).freezes_lora_A,
         trains_core=parts is TrainedParts.CORE,
         extra_core_rank=config.adapter.global_rank if parts is TrainedParts.FACTORS_AND_CORE else 0,
         uses_adapter_muon=uses_adapter_muon(config),
         offload=worker.model.offload if worker and worker.model.offloads else "none",
-        uses_replay=config.training.replay,
         is_cpu=worker is not None and worker.model.device == "cpu",
     )
 

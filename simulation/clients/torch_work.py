@@ -42,21 +42,23 @@ from raflora.worker.data.references import MAX_REFERENCES, AskedFact
 from raflora.worker.data.teaching import look_facts_up
 from raflora.worker.trainer.dp.sums import SUM_BATCH, Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
-from raflora.worker.trainer.flashcard_step import Deck, deck_of
+from raflora.worker.trainer.flashcard_deck import Deck, deck_of
 from raflora.worker.trainer.general_chat import general_chat
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, text_terms
 from raflora.worker.trainer.measuring.fact_check import check_facts
 from raflora.worker.trainer.measuring.head_statistics import collect_statistics
+from raflora.worker.trainer.measuring.losses import evaluate
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
+from raflora.worker.trainer.replay.conversations import Conversations
 from raflora.worker.trainer.replay.source import ReplaySource
-from raflora.worker.trainer.replay_step import Conversations
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.tasks.language.asked_facts import asked_facts
 from raflora.worker.trainer.tasks.language.causal import pieces_of
 from raflora.worker.trainer.tasks.record_scores import linearized
 from raflora.worker.trainer.tasks.task import Collator
-from raflora.worker.trainer.training import Pruning, TrainerCache, TrainingOptions, WorkOutcome, evaluate, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import Pruning, TrainingOptions, WorkOutcome
 
 
 @dataclass(frozen=True)
@@ -80,7 +82,6 @@ class TorchWork:
         self.collator = examples.collator
         self._tokenizer: Any = getattr(examples.collator, "tokenizer", None)
         self._examples = examples
-        self._last = TrainerCache()
         self._has_trained = False
         self._conversations: dict[tuple[str, bytes], Conversations] = {}  # by client and its examples
         self._facts: dict[bytes, Sequence[AskedFact]] = {}  # by the examples that state them
@@ -117,7 +118,6 @@ class TorchWork:
             replay=replay,
             flashcards=deck,
             momentum=kept,
-            cache=self._last,
         )
         trains = task.slice_training or train_slice
         update, outcome = trains(self.model, own, _training_of(task), report=keep, options=options)

@@ -11,7 +11,6 @@ torch = pytest.importorskip("torch")
 from structlog.testing import capture_logs  # noqa: E402
 from tiny_models import LLAMA_ORDER, PLAN, tiny_llama  # noqa: E402
 from transformers import AutoModelForCausalLM  # noqa: E402
-from trl.kernels import chunked_logprob  # noqa: E402
 
 from raflora.cli.diagnosis.checks import Verdict  # noqa: E402
 from raflora.cli.diagnosis.self_test import run_self_test  # noqa: E402
@@ -20,7 +19,8 @@ from raflora.worker.prediction.model import ExportedModel, load_for_inference  #
 from raflora.worker.trainer import accelerator  # noqa: E402
 from raflora.worker.trainer.model.adapter import load_model  # noqa: E402
 from raflora.worker.trainer.tasks.task import ModelError  # noqa: E402
-from raflora.worker.trainer.training import TrainingOptions, train  # noqa: E402
+from raflora.worker.trainer.training import train  # noqa: E402
+from raflora.worker.trainer.training_options import TrainingOptions  # noqa: E402
 
 pytestmark = [pytest.mark.gpu, pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
@@ -88,19 +88,9 @@ def test_keys_are_repeated_where_flash_attention_cannot_run(
     assert heads == {key_heads}
 
 
-def test_a_model_trains_in_tf32_and_without_a_triton_that_fails(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def failing(_: Any) -> bool:
-        if chunked_logprob._TRITON_AVAILABLE:
-            raise RuntimeError("PTXAS error")
-        return False
-
-    monkeypatch.setattr(chunked_logprob, "_TRITON_AVAILABLE", True)
-    monkeypatch.setattr(chunked_logprob, "_use_triton", failing)
+def test_a_model_trains_in_tf32(tmp_path: Path) -> None:
     model = load_model(ModelConfig(path=str(tiny_llama(tmp_path))), LLAMA_ORDER)
     collator = model.task.prepare(tmp_path, model.base, (), DataConfig()).collator
-    assert not chunked_logprob._TRITON_AVAILABLE
     precisions = set()
     examples = [{"input_ids": [5, 6, 7], "labels": [5, 6, 7]}] * 4
     train(

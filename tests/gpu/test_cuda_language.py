@@ -16,7 +16,8 @@ from raflora.worker.config import DataConfig, ModelConfig  # noqa: E402
 from raflora.worker.data.loading import load_data  # noqa: E402
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, evaluate_by  # noqa: E402
 from raflora.worker.trainer.model.adapter import load_model, write_adapter  # noqa: E402
-from raflora.worker.trainer.training import TrainingOptions, train  # noqa: E402
+from raflora.worker.trainer.training import train  # noqa: E402
+from raflora.worker.trainer.training_options import TrainingOptions  # noqa: E402
 from raflora.worker.trainer_protocol import CHOICE, EXACT, GENERATION, EvaluationPlan  # noqa: E402
 
 # Show the warnings that libraries emit on a GPU.

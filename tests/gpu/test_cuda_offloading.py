@@ -31,9 +31,11 @@ from raflora.worker.agent.supervision.process import TrainerDied  # noqa: E402
 from raflora.worker.agent.supervision.supervisor import TrainerProcess  # noqa: E402
 from raflora.worker.config import DataConfig, LaunchConfig, ModelConfig, WorkerConfig  # noqa: E402
 from raflora.worker.trainer.dp.training import train_with_dp_sgd  # noqa: E402
+from raflora.worker.trainer.measuring.losses import evaluate  # noqa: E402
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter  # noqa: E402
 from raflora.worker.trainer.tasks.task import ModelError  # noqa: E402
-from raflora.worker.trainer.training import TrainingOptions, evaluate, train  # noqa: E402
+from raflora.worker.trainer.training import train  # noqa: E402
+from raflora.worker.trainer.training_options import TrainingOptions  # noqa: E402
 from raflora.worker.trainer_protocol import (  # noqa: E402
     GENERATION,
     Evaluate,

@@ -15,7 +15,8 @@ from raflora.worker.config import DataConfig, ModelConfig  # noqa: E402
 from raflora.worker.data.loading import load_data  # noqa: E402
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter  # noqa: E402
 from raflora.worker.trainer.out_of_memory import MicroBatch, OutOfMemory  # noqa: E402
-from raflora.worker.trainer.training import TrainingOptions, train  # noqa: E402
+from raflora.worker.trainer.training import train  # noqa: E402
+from raflora.worker.trainer.training_options import TrainingOptions  # noqa: E402
 
 # Show the warnings that libraries emit on a GPU: bitsandbytes warns about layers as narrow as these.
 pytestmark = [pytest.mark.gpu, pytest.mark.torch, pytest.mark.filterwarnings("default")]

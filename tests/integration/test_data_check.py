@@ -51,7 +51,7 @@ async def test_documents_are_checked_without_a_token_as_joining_shows_them(tmp_p
         assert not list(copy.parent.glob("*/*.arrow"))
         data = settings_of(WorkerConfig, await ensure_settings(replace(joining, yes=True), ())).data
     assert copy.exists()
-    assert {"max_length", "documents", "batch_by_length", "group_by"} <= data.model_fields_set
+    assert {"max_length", "documents", "group_by"} <= data.model_fields_set
 
 
 @pytest.mark.search

@@ -18,7 +18,8 @@ from raflora.worker.data.loading import load_data
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.moments_and_sketches.basis_sketch import collect_sketch
 from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 
 pytestmark = pytest.mark.torch
 

@@ -12,19 +12,19 @@ import pytest
 import torch
 from tiny_models import LLAMA_ORDER, PLAN, random_adapter, same, tiny_llama, word_problems
 from torch.utils.flop_counter import FlopCounterMode
-from trl.kernels import chunked_logprob
 
 from raflora.common.lora.adapter import Adapter, initial_adapter
 from raflora.common.lora.codec import encode
 from raflora.common.recipe.epoch_parts import part_indices
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import LocalData, load_data
+from raflora.worker.device import footprint
+from raflora.worker.trainer.measuring.losses import evaluate
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
-from raflora.worker.trainer.tasks.language import language_trainer, logit_tiles
-from raflora.worker.trainer.tasks.language.language_trainer import choose_kernels, has_triton
 from raflora.worker.trainer.tasks.task import Preparation
-from raflora.worker.trainer.training import Pruning, TrainingOptions, WorkOutcome, evaluate, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import Pruning, TrainingOptions, WorkOutcome
 from raflora.worker.trainer_protocol import Diverged, ModelOrder
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
@@ -112,9 +112,9 @@ def test_the_same_slice_plan_and_data_give_the_same_bytes(site: Site) -> None:
     assert encode(site.trained(site.start(), seed=8)[0]) != encode(first)
 
 
-def test_the_fused_head_gives_the_same_evaluation_metrics(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tiles_give_the_same_evaluation_metrics(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     few = site.evaluated(random_adapter(site.model.spec, 4))
-    monkeypatch.setattr(language_trainer, "has_triton", lambda _: True)
+    monkeypatch.setattr(footprint, "_CPU_TILE_TOKENS", 3)
     assert site.evaluated(random_adapter(site.model.spec, 4)) == pytest.approx(few, rel=1e-5)
 
 
@@ -126,13 +126,11 @@ def test_training_learns(site: Site) -> None:
     assert after["token_accuracy"] > before["token_accuracy"]
 
 
-@pytest.fixture(params=["whole logits", "tiles", "fused head"])
+@pytest.fixture(params=["whole logits", "tiles"])
 def head(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Run a test with each of the loss implementations, regardless of the batch size."""
-    if request.param == "fused head":
-        monkeypatch.setattr(language_trainer, "has_triton", lambda _: True)
+    """Run a test with one tile of logits, and with many."""
     if request.param == "tiles":
-        monkeypatch.setattr(logit_tiles, "CPU_TILE_TOKENS", 3)
+        monkeypatch.setattr(footprint, "_CPU_TILE_TOKENS", 3)
     return str(request.param)
 
 
@@ -142,21 +140,10 @@ def test_tiles_give_the_same_update_as_whole_logits(tmp_path: Path, saved, monke
     start = random_adapter(site.model.spec, 4)
     found = []
     for height in (10**6, 3):
-        monkeypatch.setattr(logit_tiles, "CPU_TILE_TOKENS", height)
+        monkeypatch.setattr(footprint, "_CPU_TILE_TOKENS", height)
         found.append(site.trained(start, **EXACT)[0])
     assert_close(*found)
     assert not same(found[0], start)
-
-
-def test_the_fused_head_gives_the_same_update(site: Site, packed: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    for each in (site, packed):
-        with monkeypatch.context() as changed:
-            changed.setattr(language_trainer, "has_triton", lambda _: True)
-            fused, told = each.trained(each.start(), **EXACT)
-        own, also = each.trained(each.start(), **EXACT)
-        assert not same(own, each.start())
-        assert_close(own, fused)
-        assert told.metrics["train_loss"] == pytest.approx(also.metrics["train_loss"], rel=1e-4)
 
 
 @pytest.mark.usefixtures("head")
@@ -298,7 +285,7 @@ def test_a_fully_trained_head_learns(tmp_path: Path, dtype: str, monkeypatch: py
     site = site_of(tiny_llama(tmp_path), order=order, dtype=dtype)
     start = random_adapter(site.model.spec, 4)
     few, _ = site.trained(start, **EXACT)
-    monkeypatch.setattr(language_trainer, "has_triton", lambda _: True)
+    monkeypatch.setattr(footprint, "_CPU_TILE_TOKENS", 3)
     many, _ = site.trained(start, **EXACT)
     before, *after = (each.tensors["lm_head.weight"] for each in (start, few, many))
     assert (after[0] != before).any()
@@ -306,26 +293,6 @@ def test_a_fully_trained_head_learns(tmp_path: Path, dtype: str, monkeypatch: py
     apart = np.linalg.norm(after[0] - after[1]) / np.linalg.norm(after[0] - before)
     assert apart < (1e-4 if dtype == "float32" else 1e-2)
     np.testing.assert_allclose(*after, atol=1e-3 if dtype == "float32" else 2e-3)
-
-
-def test_a_gpu_needs_no_c_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
-    gpu = torch.device("cuda")
-    monkeypatch.setattr(chunked_logprob, "_TRITON_AVAILABLE", True)
-    monkeypatch.setattr("shutil.which", lambda _: None)
-    assert has_triton(gpu)
-    choose_kernels(gpu, torch.float16)
-    assert not has_triton(gpu)
-
-
-@pytest.mark.parametrize("has_bfloat16", [True, False])
-def test_emulated_bfloat16_avoids_the_kernels_that_refuse_it(has_bfloat16, monkeypatch: pytest.MonkeyPatch) -> None:
-    gpu = torch.device("cuda")
-    monkeypatch.setattr(chunked_logprob, "_TRITON_AVAILABLE", True)
-    monkeypatch.setattr(chunked_logprob, "_MM_OUT_DTYPE_DEVICES", ("cuda",))
-    monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda **_: has_bfloat16)
-    choose_kernels(gpu, torch.bfloat16)
-    assert has_bfloat16 or not has_triton(gpu)
-    assert ("cuda" in chunked_logprob._MM_OUT_DTYPE_DEVICES) == has_bfloat16
 
 
 def test_training_and_evaluation_make_no_network_calls(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

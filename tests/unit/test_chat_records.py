@@ -33,7 +33,7 @@ from raflora.worker.trainer.measuring.leakage import measure_leakage
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.registry import task_named
-from raflora.worker.trainer.training import TrainingOptions
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import LOSS, EvaluationPlan, Privacy
 
 pytestmark = pytest.mark.torch

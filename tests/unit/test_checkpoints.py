@@ -20,7 +20,6 @@ from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.site.splitting import SiteHistory
 from raflora.worker.trainer.checkpoint_files import CheckpointFiles
-from raflora.worker.trainer.checkpoints import Checkpoints
 from raflora.worker.trainer.data_loading import prepare_data
 from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
@@ -31,7 +30,8 @@ from raflora.worker.trainer.progress import Stopped
 from raflora.worker.trainer.record_digest import digest_of_data, digest_of_records
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.time_limit import StopInTime
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import Privacy
 
 pytestmark = pytest.mark.torch
@@ -71,10 +71,10 @@ def training_of(task, folder, *, has_cursor=False, privacy=None, options="plain"
         steps = Steps(until)
         files = files_in(folder / name, data_digest)
         trains = train
-        options = TrainingOptions(memory_batch, blocks=blocks, checkpoints=Checkpoints(files))
+        options = TrainingOptions(memory_batch, blocks=blocks, checkpoints=files)
         if privacy:
             options = TrainingOptions(memory_batch)
-            trains = partial(train_with_dp_sgd, privacy=privacy, checkpoints=files)
+            trains = partial(train_with_dp_sgd, privacy=privacy)
         update, outcome = slice_training(work.model, own, trains, options=options, report=steps)
         return encode(update), pytest.approx(outcome.metrics["train_loss"]), steps[-1] - steps[0]
 
@@ -112,8 +112,6 @@ def test_a_short_batch_within_a_round_trains_like_one_at_its_end(task, tmp_path)
     manifest = Manifest.of(_config(task, "plain", work.spec, {}), work.spec, "")
     given = AdapterDistributor(manifest, manifest.first_adapter()).for_rank(2)
     examples = list(work._examples.train)[:27]
-    if task == "causal-lm":
-        work._examples.collator.by_length = True
 
     def one_pass_of(passes):
         plan = replace(manifest.plan(1, "ada"), batch_size=8, local_epochs=passes, epoch_parts=0)

@@ -38,7 +38,8 @@ from raflora.worker.trainer.dp.per_sample_gradients import DenseGradient, Exampl
 from raflora.worker.trainer.dp.training import ClippedGradients, train_with_dp_sgd, training_for
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.task import Collator
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import ModelOrder, Privacy
 
 pytestmark = pytest.mark.torch

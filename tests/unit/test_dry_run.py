@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from tiny_models import BERT_ORDER, LLAMA_ORDER, MOODS, VIT_ORDER, save_bert, save_vit, tiny_llama
+from torch.optim import AdamW
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.flop_counter import FlopCounterMode
 
@@ -17,7 +18,6 @@ from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer.dry_run import DryRunSetup, load_dry_run_setup, longest_example, measure
 from raflora.worker.trainer.model.adapter import read_adapter
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
-from raflora.worker.trainer.tasks.language import language_trainer
 from raflora.worker.trainer_protocol import (
     DryRun,
     DryRunDone,
@@ -97,10 +97,10 @@ def test_every_copy_of_the_example_is_computed(tmp_path: Path) -> None:
 def test_a_dry_run_with_muon_allocates_no_state_of_adamw(uses_muon: bool, tmp_path: Path) -> None:
     order = replace(LLAMA_ORDER, extra_core_rank=8)
     setup = bench_of(tiny_llama(tmp_path), order)
-    has_state = []
-    with register_optimizer_step_post_hook(lambda optimizer, *_: has_state.append(bool(optimizer.state))):
+    is_adamw = []
+    with register_optimizer_step_post_hook(lambda optimizer, *_: is_adamw.append(isinstance(optimizer, AdamW))):
         measure(setup, replace(run(order, 2), frozen_ranks=6, uses_adapter_muon=uses_muon), ignore)
-    assert set(has_state) == {not uses_muon}
+    assert set(is_adamw) == {not uses_muon}
 
 
 def test_a_dry_run_leaves_room_only_for_personalization_with_adamw(
@@ -186,15 +186,14 @@ def test_a_cpu_estimates_a_large_model_from_one_short_step(tmp_path: Path, monke
 
 
 @pytest.mark.parametrize(
-    ("max_logits_bytes", "uses_replay", "copies"), [(MIB, False, 0), (MIB, True, 2), (99, False, 3)]
+    ("max_logits_bytes", "uses_replay", "copies"), [(MIB, False, 0), (MIB, True, 2), (99, True, 2)]
 )
-def test_a_cpu_leaves_room_for_the_whole_logits_of_shorter_texts_and_of_replay(
+def test_a_cpu_leaves_room_for_replay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_logits_bytes: int, uses_replay: bool, copies: int
 ) -> None:
     (tmp_path / "status").write_text("VmHWM: 1024 kB")
     monkeypatch.setattr(dry_run, "_STATUS", tmp_path / "status")
-    for module in (dry_run, language_trainer):
-        monkeypatch.setattr(module, "MAX_LOGITS_BYTES", max_logits_bytes)
+    monkeypatch.setattr(dry_run, "MAX_LOGITS_BYTES", max_logits_bytes)
     setup = bench_of(tiny_llama(tmp_path, longest=256), LLAMA_ORDER)
     logits_bytes = min(max_logits_bytes, 4 * 2 * 12 * setup.model.base.config.vocab_size)
     found = measure(setup, replace(run(LLAMA_ORDER, 2), uses_replay=uses_replay), ignore)

@@ -59,7 +59,7 @@ from raflora.worker.trainer.model.adapter import (
     set_dropout,
     write_adapter,
 )
-from raflora.worker.trainer.model.core_with_slice import fused_cores
+from raflora.worker.trainer.model.folded_factors import FoldedFactors, folded_factors
 from raflora.worker.trainer.modes import adapters_off
 
 pytestmark = pytest.mark.torch
@@ -340,42 +340,48 @@ def test_a_core_matrix_needs_the_full_adapter_and_a_method_that_aggregates_it() 
         check_core("whole", MethodOptions("flexlora"))
 
 
-# ---------------------------------------------------------------- fused
+# ---------------------------------------------------------------- folded
 
 
-def gradients_of(model: AdaptedModel) -> dict[str, torch.Tensor]:
+def gradients_of(model: AdaptedModel, factors: FoldedFactors = FoldedFactors(())) -> dict[str, torch.Tensor]:
+    factors.fold()
     found = logits(model)
     found.square().sum().backward()
+    factors.unfold()
     gradients = {name: p.grad for name, p in model.live.named_parameters() if p.grad is not None}
     model.live.zero_grad(set_to_none=True)
     return {"logits": found.detach(), **gradients}
 
 
 @pytest.mark.parametrize("freezes_lora_A", [False, True])
-def test_a_fused_layer_has_the_same_output_and_gradients(tmp_path: Path, freezes_lora_A: bool) -> None:
+def test_a_folded_layer_has_the_same_output_and_gradients(tmp_path: Path, freezes_lora_A: bool) -> None:
     order = replace(VIT_ORDER, target_modules=("all-linear",))
     model = load_model(ModelConfig(path=str(save_vit(tmp_path)), device="cpu", offline=True), order)
     write_beside(model, whole(model))
     make_trainable(model, freezes_lora_A=freezes_lora_A)
     for layer in model.layers.values():
         torch.nn.init.normal_(layer.beside.weight, std=0.05)
+    expected = gradients_of(model)
     with TensorMeter() as plain:
-        expected = gradients_of(model)
-    with fused_cores(model.remainder), TensorMeter() as fused:
-        found = gradients_of(model)
+        logits(model).sum().backward()
+    model.live.zero_grad()
+    with folded_factors(model) as factors:
+        found = gradients_of(model, factors)
+        with TensorMeter() as folded:
+            logits(model).sum().backward()
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-5)
-    assert fused.calls <= plain.calls - 5 * len(model.layers)
-    torch.testing.assert_close(gradients_of(model), expected, rtol=0, atol=0)
+    assert folded.calls <= plain.calls - 5 * len(model.layers)
+    torch.testing.assert_close(gradients_of(model), expected, rtol=1e-4, atol=1e-5)
 
 
-def test_fusing_keeps_lora_dropout_and_adapters_that_are_switched_off(model: AdaptedModel) -> None:
+def test_folding_keeps_lora_dropout_and_adapters_that_are_switched_off(model: AdaptedModel) -> None:
     write_beside(model, whole(model))
     with adapters_off(model.live):
         base = logits(model)
-        with fused_cores(model.remainder):
+        with folded_factors(model):
             assert torch.equal(logits(model), base)
     set_dropout(model, 0.5)
-    with fused_cores(model.remainder):
+    with folded_factors(model):
         first, second = (model.live.train()(pixel_values=torch.ones(1, 1, 8, 8)).logits for _ in range(2))
     set_dropout(model, 0.0)
     assert not torch.equal(first, second)

@@ -13,10 +13,12 @@ from tiny_models import PLAN, random_adapter, same, save_bert
 from raflora.common.lora.adapter import initial_adapter, slice_adapter
 from raflora.common.lora.codec import encode
 from raflora.worker.config import ModelConfig
+from raflora.worker.trainer.measuring.losses import evaluate
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.features import FeatureClassifier, collate_features
 from raflora.worker.trainer.tasks.task import ModelError
-from raflora.worker.trainer.training import TrainingOptions, WorkOutcome, evaluate, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions, WorkOutcome
 
 pytestmark = pytest.mark.torch
 

@@ -146,7 +146,8 @@ def trained(session, report=lambda *_: None, steps=3, **options):
 
     from raflora.common.lora.adapter import initial_adapter  # noqa: PLC0415
     from raflora.worker.trainer.model.adapter import read_adapter, write_adapter  # noqa: PLC0415
-    from raflora.worker.trainer.training import TrainingOptions, train  # noqa: PLC0415
+    from raflora.worker.trainer.training import train  # noqa: PLC0415
+    from raflora.worker.trainer.training_options import TrainingOptions  # noqa: PLC0415
 
     model = session.model
     write_adapter(model, initial_adapter(model.spec, 4, 0), scaling=1.0)
@@ -199,7 +200,6 @@ class TestTraining:
 
     def test_a_resumed_training_arrives_at_the_same_update(self, session_of, tmp_path):
         from raflora.worker.trainer.checkpoint_files import CheckpointFiles  # noqa: PLC0415
-        from raflora.worker.trainer.checkpoints import Checkpoints  # noqa: PLC0415
 
         def interrupt(step, *_):
             if step == 2:
@@ -208,8 +208,8 @@ class TestTraining:
         session = session_of()
         files = CheckpointFiles(tmp_path / "checkpoints", 1e-9, lambda: "data")
         with pytest.raises(InterruptedError):
-            trained(session, interrupt, checkpoints=Checkpoints(files))
+            trained(session, interrupt, checkpoints=files)
         steps = []
-        resumed, _ = trained(session, lambda step, *_: steps.append(step), checkpoints=Checkpoints(files))
+        resumed, _ = trained(session, lambda step, *_: steps.append(step), checkpoints=files)
         assert steps == [2, 3]
         np.testing.assert_array_equal(resumed, trained(session)[0])

@@ -33,6 +33,7 @@ from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.activation_cache import keep_frozen
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.measuring.generation import DecodingOptions, generate
+from raflora.worker.trainer.measuring.losses import evaluate
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, load_model
 from raflora.worker.trainer.model.frozen_part import (
     RECORD,
@@ -46,7 +47,7 @@ from raflora.worker.trainer.model.frozen_part import (
 from raflora.worker.trainer.tasks.classification import image_processor_in
 from raflora.worker.trainer.tasks.image_scaling import scale_to
 from raflora.worker.trainer.tasks.task import Collator, ModelError
-from raflora.worker.trainer.training import evaluate, train
+from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import ModelOrder, Privacy
 
 pytestmark = pytest.mark.torch

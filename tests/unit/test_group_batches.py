@@ -1,13 +1,10 @@
 """How the federation's batch is split across the processes of one worker."""
 
-from types import SimpleNamespace
-from typing import Any
-
 import pytest
 import torch
 
 from raflora.worker.trainer.distributed.group import Group
-from raflora.worker.trainer.distributed.group_training import UnevenBatch, for_group, per_process_batch
+from raflora.worker.trainer.distributed.group_training import GradientSum, UnevenBatch, per_process_batch
 
 pytestmark = pytest.mark.torch
 
@@ -27,26 +24,15 @@ def test_the_group_runs_one_all_reduce_before_activations_fill_the_memory(monkey
     done: list[object] = []
     monkeypatch.setattr(torch.distributed, "all_reduce", lambda tensor: done.append(tensor.numel()))
 
-    class Trainer:
-        accelerator = SimpleNamespace(sync_gradients=True)
-
-        def training_step(self, *_: Any) -> torch.Tensor:
-            done.append("step")
-            return torch.tensor(1.0)
-
-    for_group(Trainer, Group(size=2))().training_step(torch.nn.Linear(2, 1), {})
+    summing = GradientSum(list(torch.nn.Linear(2, 1).parameters()), Group(size=2))
+    done.append("step")
+    summing.add_up(torch.tensor(1.0))
     agreement = 5
     gradients_and_loss = 2 + 1 + 1
     assert done == [agreement, gradients_and_loss, "step", agreement, gradients_and_loss]
 
 
-def test_a_single_process_that_leaves_out_gaps_allocates_no_buffer() -> None:
-    class Trainer:
-        accelerator = SimpleNamespace(sync_gradients=True)
-
-        def training_step(self, *_: Any) -> torch.Tensor:
-            return torch.tensor(1.5)
-
-    trainer = for_group(Trainer, Group(size=1), gaps={3})()
-    assert trainer.training_step(torch.nn.Linear(2, 1), {}) == 1.5
-    assert not [name for name, value in vars(trainer).items() if isinstance(value, torch.Tensor)]
+def test_a_single_process_allocates_no_buffer() -> None:
+    summing = GradientSum(list(torch.nn.Linear(2, 1).parameters()), Group(size=1))
+    assert summing.add_up(torch.tensor(1.5)) == 1.5
+    assert not [name for name, value in vars(summing).items() if isinstance(value, torch.Tensor)]

@@ -5,6 +5,8 @@ import re
 import threading
 import time
 from collections import Counter
+from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 from structlog.testing import capture_logs
-from tiny_models import LLAMA_ORDER, tiny_llama
+from tiny_models import LLAMA_ORDER, PLAN, tiny_llama
 
 from raflora.worker.config import ModelConfig
 from raflora.worker.data.loading import LazyExamples
@@ -27,13 +29,13 @@ from raflora.worker.device.hardware import (
     shared_memory_limit,
 )
 from raflora.worker.trainer.accelerator import num_devices, warn_about_device
+from raflora.worker.trainer.batches import Batches, prepare_ahead
 from raflora.worker.trainer.dp.dp_sgd import BLOCK_SAMPLES, NormalStream
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.model.base_model import device_of, digest_of_weights, remembered_digest
 from raflora.worker.trainer.model.precision import overflows
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
-from raflora.worker.trainer.tasks.task import ModelError
-from raflora.worker.trainer.tasks.trainers import ExactTrainer, with_prefetching
+from raflora.worker.trainer.tasks.task import ModelError, subset_of
 
 pytestmark = pytest.mark.torch
 
@@ -153,17 +155,16 @@ def test_prefetching_gives_the_same_batches_and_prepares_them_in_threads() -> No
         threads.append(threading.current_thread().name.partition("_")[0])
         return {"labels": torch.tensor(row)}
 
-    def two_epochs(wrap: Any) -> list[list[int]]:
-        rows: Any = range(100)
-        examples = LazyExamples(rows, check=lambda _: None, prepare=prepare, keep_bytes=0)
-        settings = {"chosen": torch.device("cpu"), "use_cpu": True, "remove_unused_columns": False, "report_to": "none"}
-        arguments = ExactTrainer.arguments_class(**settings, dataloader_pin_memory=False)  # type: ignore[arg-type]
-        loader = wrap(
-            ExactTrainer(model=torch.nn.Linear(1, 1), args=arguments, train_dataset=examples).get_train_dataloader()
-        )
-        return [batch["labels"].tolist() for _ in range(2) for batch in loader]
+    def two_epochs(device: str) -> list[int]:
+        rows: Any = range(101)
+        examples = subset_of(LazyExamples(rows, check=lambda _: None, prepare=prepare, keep_bytes=0), range(1, 101))
+        found = []
+        for batch, _ in islice(Batches(replace(PLAN, batch_size=10), len(examples), None), 20):
+            prepare_ahead(examples, batch, torch.device(device))
+            found += [int(examples[number]["labels"]) for number in batch]
+        return found
 
-    assert two_epochs(with_prefetching) == two_epochs(lambda loader: loader)
+    assert two_epochs("cuda") == two_epochs("cpu")
     assert Counter(threads) == {"prefetch": 200, "MainThread": 200}
 
 

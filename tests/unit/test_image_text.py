@@ -43,7 +43,8 @@ from raflora.worker.trainer.model.base_model import resolve_folder
 from raflora.worker.trainer.model.shapes import shapes_of
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer.tasks.vision.processor import _without_video
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, EvaluationPlan, ModelOrder, Privacy
 
 pytestmark = pytest.mark.torch

@@ -23,7 +23,7 @@ from raflora.common.changes import upload
 from raflora.common.lora.codec import digest_of, encode
 from raflora.coordinator.aggregation import momentum
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker.trainer import replay_step
+from raflora.worker.trainer.replay import conversations as replay
 
 pytestmark = pytest.mark.torch
 
@@ -106,7 +106,7 @@ def test_a_small_change_leaves_the_pin_on_any_cpu(changed, monkeypatch):
     elif changed == "beta":
         monkeypatch.setattr(momentum, "server_momentum", lambda *given: 1.05 * server_momentum(*given))
     elif changed == "replay":
-        monkeypatch.setattr(replay_step, "_WEIGHT", 1.2 * replay_step._WEIGHT)
+        monkeypatch.setattr(replay, "_WEIGHT", 1.2 * replay._WEIGHT)
     else:
         monkeypatch.setattr(upload, "_no_larger", lambda error, than: 1.05 * no_larger(error, than=than))
     assert distance_to_pin(case, products_of(trained(setup).adapter)) > tolerance_of(case)

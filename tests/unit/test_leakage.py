@@ -19,7 +19,7 @@ from raflora.worker.readers.rows import DataError
 from raflora.worker.site_state.leakage_scores import Measured, Measurements
 from raflora.worker.trainer.measuring.leakage import measure_leakage
 from raflora.worker.trainer.model.adapter import load_model
-from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator
+from raflora.worker.trainer.tasks.language.objective import LanguageCollator
 from raflora.worker.trainer.tasks.task import tokenizer_in
 
 

@@ -3,6 +3,7 @@
 import json
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -10,6 +11,7 @@ import torch
 from recipe_pins import _COLUMNS
 from task_cases import CASES
 from tiny_models import LLAMA_ORDER, random_adapter, tiny_llama
+from transformers import LlamaConfig
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.reports.preprocessing import CHAT, Preprocessing, settings_by_site
@@ -19,8 +21,10 @@ from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.measuring.data_preview import survey_lengths
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
-from raflora.worker.trainer.tasks.language.language_trainer import cheapest_passes
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.tasks.language.passes import CPU, batches_of
+from raflora.worker.trainer.tasks.language.targets import Text, labeled_targets
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import LengthSurvey
 
 pytestmark = pytest.mark.torch
@@ -76,36 +80,42 @@ def test_a_refusal_names_the_tokenizers_limit(tmp_path):
     [(50, 250, True, [2] * 4), (50, 250, False, [1] * 8), (50, 900, True, [1] * 8), (1500, 300, True, [8])],
 )
 def test_a_cpu_pass_has_few_tokens_unless_its_examples_share_many(shared, own, shares_tokens, expected):
-    tokens = (torch.arange(shared + own) >= shared) * torch.arange(1, 9)[:, None]
-    batch = {"input_ids": tokens, "labels": tokens, "attention_mask": torch.ones_like(tokens)}
-    passes = cheapest_passes(batch, shares_tokens=shares_tokens)
-    assert [len(each["input_ids"]) for each in passes] == expected
-    assert torch.cat([each["input_ids"] for each in passes]).equal(tokens)
+    rows = (np.arange(shared + own) >= shared) * np.arange(1, 9)[:, None]
+    texts = [Text(tokens, labeled_targets(tokens, 1.0, is_reported=True)) for tokens in rows]
+    base = SimpleNamespace(config=LlamaConfig(attn_implementation="sdpa"))
+    passes = batches_of(texts, base, CPU, at_once=8, shares_tokens=shares_tokens)
+    assert [len(inputs["packing"].texts) for inputs, _ in passes] == expected
+    found = [inputs["input_ids"][0, own].tolist() for inputs, _ in passes for own in inputs["packing"].texts]
+    assert found == rows.tolist()
 
 
 @pytest.mark.parametrize("memory_batch", [8, 2])
-def test_batches_by_length_take_the_same_steps_with_less_padding(tmp_path, memory_batch):
+def test_regrouped_batches_take_the_same_steps_with_less_padding(tmp_path, memory_batch):
     model = load_model(ModelConfig(path=str(tiny_llama(tmp_path)), device="cpu"), LLAMA_ORDER)
     texts = [list(range(n + 3, n + 3 + (5, 100, 7)[n % 3])) for n in range(19)]
     examples = [{"input_ids": ids, "labels": ids} for ids in texts]
 
-    def trained(by_length):
-        collator = model.task.prepare(tmp_path, model.base, (), DataConfig(batch_by_length=by_length)).collator
+    def trained(is_regrouped):
+        padding = model.task.prepare(tmp_path, model.base, (), DataConfig()).collator
+
+        def collator(examples):  # a batch with any further input is trained as it is
+            return padding(examples) | ({} if is_regrouped else {"output_attentions": False})
+
         write_adapter(model, random_adapter(model.spec, 4), scaling=1.0)
         plan = TrainingPlan(1e-2, 0, 1.0, 8, 0.0, 1.0, 0, 0)
-        passes, steps = [], []
+        passes, steps = [], {0: 0.0}
         with model.base.get_input_embeddings().register_forward_pre_hook(lambda _, given: passes.append(given[0])):
             train(
                 model,
                 examples,
                 plan,
                 collator=collator,
-                report=lambda *a: steps.append(a),
+                report=lambda step, _, loss: steps.setdefault(step, loss),
                 options=TrainingOptions(memory_batch=memory_batch),
             )
-        assert max(map(len, passes)) <= memory_batch
+        assert max(map(torch.numel, passes)) <= memory_batch * max(map(len, texts))
         factors = np.concatenate([each.lora_B.ravel() for each in read_adapter(model).modules.values()])
-        return steps, factors, sum(map(torch.numel, passes)) / sum(map(len, texts))
+        return list(steps.values()), factors, sum(map(torch.numel, passes)) / sum(map(len, texts))
 
     plain, grouped = map(trained, (False, True))
     np.testing.assert_allclose(grouped[0], plain[0], rtol=1e-5)

@@ -282,7 +282,7 @@ def test_dpos_reference_stays_the_initial_adapter(tmp_path: Path) -> None:
 
     def margin_of(adapter: Any) -> float:
         write_adapter(model, adapter, scaling=1.0)
-        return float(task_named("dpo").trainer_class.losses(model.live, preparation.collator(examples))[1].detach())
+        return float(task_named("dpo").objective.losses(model.live, preparation.collator(examples))[1].detach())
 
     before = margin_of(initial)
     after = margin_of(later)

@@ -26,7 +26,8 @@ from raflora.worker.data.loading import load_data
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.model.base_model import digest_of_weights
 from raflora.worker.trainer.tasks.task import ModelError
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import ModelOrder
 
 pytestmark = [pytest.mark.torch, pytest.mark.search]

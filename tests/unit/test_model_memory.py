@@ -35,6 +35,7 @@ from raflora.common.lora.core_matrix import initial_cores, name_of_core
 from raflora.common.lora.remainder import NO_REMAINDER
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import load_data
+from raflora.worker.trainer.measuring.losses import evaluate
 from raflora.worker.trainer.model.adapter import (
     AdaptedModel,
     live_factors,
@@ -46,7 +47,8 @@ from raflora.worker.trainer.model.adapter import (
 from raflora.worker.trainer.model.base_model import digest_of_weights, half_precision_of
 from raflora.worker.trainer.out_of_memory import load_within_memory
 from raflora.worker.trainer.tasks.task import ModelError
-from raflora.worker.trainer.training import TrainingOptions, evaluate, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import ModelOrder
 
 pytestmark = [pytest.mark.torch, pytest.mark.search]

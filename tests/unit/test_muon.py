@@ -26,7 +26,8 @@ from raflora.worker.trainer.moments_and_sketches.input_moments import InputMomen
 from raflora.worker.trainer.moments_and_sketches.whitening import InputWhitening, whitening_matrices
 from raflora.worker.trainer.optim import muon
 from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 
 pytestmark = pytest.mark.torch
 

@@ -6,7 +6,6 @@ from math import inf
 import pytest
 from structlog.testing import capture_logs
 from timed_sites import Speed, timing_of
-from transformers import TrainerControl, TrainerState
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.partial_training import TimeLimit, partial_weight
@@ -38,11 +37,9 @@ def test_a_site_in_a_secure_sum_takes_a_quarter_of_its_steps_whatever_the_limit(
 
 @pytest.mark.parametrize("others_late", [0, 1])
 def test_a_process_with_time_left_stops_when_another_of_its_group_has_none(others_late):
-    control = TrainerControl()
     stop = StopInTime(TimeLimit(1e9), add_up=lambda own: own + others_late)
-    stop.on_train_begin(None, TrainerState(max_steps=20))
-    stop.on_step_end(None, TrainerState(global_step=5, max_steps=20), control)
-    assert (control.should_training_stop, stop.stopped_after) == (bool(others_late), 5 * others_late)
+    stop.begin(0, 20)
+    assert (stop.is_late(5), stop.stopped_after) == (bool(others_late), 5 * others_late)
 
 
 def test_a_round_of_a_few_steps_is_never_cut():

@@ -1,9 +1,7 @@
 """The predictions of `raflora plan`: exact values against tables and hand calculations, estimates by formula."""
 
-import inspect
 import math
 from dataclasses import replace
-from importlib import import_module
 from typing import Any
 
 import pytest
@@ -21,11 +19,8 @@ from raflora.common.lora.core_matrix import slice_and_core_spec
 from raflora.coordinator.aggregation.forecast import energy_factor, forecast_collapse, half_life_of
 from raflora.coordinator.federation.state import MeasuredMemory
 from raflora.worker.device.footprint import (
-    CPU_TILE_TOKENS,
     FRAMEWORK_BYTES,
-    GPU_TILE_BYTES,
     MAX_LOGITS_BYTES,
-    TILE_WORDS,
     BaseFacts,
     StepSetting,
     count_trained_parameters,
@@ -219,43 +214,17 @@ def logits_bytes(micro_batch: int, **changes: Any) -> int:
 
 
 def test_logits_memory_grows_up_to_the_height_of_a_tile() -> None:
-    assert (
-        logits_bytes(1)
-        < logits_bytes(2)
-        < logits_bytes(8)
-        == logits_bytes(64)
-        == logits_bytes(2, tokens=4096)
-        == (224 + 48) << 20
-    )
+    assert logits_bytes(1) < logits_bytes(4) < logits_bytes(8) == logits_bytes(64) == logits_bytes(2, tokens=4096)
+    assert logits_bytes(8) == pytest.approx(3 * 64 << 20, rel=0.01)
 
 
-@pytest.mark.torch
-def test_the_trainer_makes_logits_in_tiles_above_the_same_size() -> None:
-    language_trainer = pytest.importorskip("raflora.worker.trainer.tasks.language.language_trainer")
-    assert (language_trainer.MAX_LOGITS_BYTES, language_trainer.TILE_WORDS) == (MAX_LOGITS_BYTES, TILE_WORDS)
-    tiles = import_module("raflora.worker.trainer.tasks.language.logit_tiles")
-    assert (tiles.GPU_TILE_BYTES, tiles.CPU_TILE_TOKENS) == (GPU_TILE_BYTES, CPU_TILE_TOKENS)
-    assert "_CHUNKED_LOGPROB_CHUNK_SIZE" in inspect.getsource(language_trainer.trl_utils.add_fused_lm_head)
+@pytest.mark.parametrize("is_cpu", [False, True])
+def test_an_encoder_decoder_models_logits_count_up_to_a_limit(is_cpu: bool) -> None:
+    assert logits_bytes(1, tokens=1024, is_cpu=is_cpu, has_whole_logits=True) == 3 * MAX_LOGITS_BYTES
 
 
-@pytest.mark.parametrize(
-    ("is_cpu", "uses_replay", "mebibytes"), [(False, True, 5 * 16), (True, False, 3 * 256), (True, True, 3 * 256)]
-)
-def test_the_logits_of_replay_and_of_a_cpus_shorter_texts_count(
-    is_cpu: bool, uses_replay: bool, mebibytes: int
-) -> None:
-    base = replace(LLAMA, hidden_size=64)
-    plain = StepSetting(1, 1024, is_cpu=is_cpu, uses_replay=uses_replay, has_whole_logits=True)
-    with_head, without = (
-        footprint_of(SMALL, 4, base, each).activation_bytes for each in (replace(plain, is_language_model=True), plain)
-    )
-    assert with_head - without == mebibytes << 20
-
-
-@pytest.mark.parametrize(("uses_replay", "copies"), [(False, 3), (True, 5)])
-def test_a_cpu_holds_one_tile_of_a_causal_models_logits(uses_replay: bool, copies: int) -> None:
-    found = logits_bytes(2, tokens=128, is_cpu=True, uses_replay=uses_replay)
-    assert found == copies * 128 * 4 * LLAMA.vocabulary
+def test_a_cpu_holds_one_tile_of_a_causal_models_logits() -> None:
+    assert logits_bytes(2, tokens=128, is_cpu=True) == 3 * 128 * 4 * LLAMA.vocabulary
 
 
 def test_what_checkpointing_keeps_is_counted_by_hand() -> None:

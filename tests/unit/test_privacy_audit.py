@@ -26,7 +26,7 @@ from raflora.worker.trainer.dp.dp_sgd import Mechanism
 from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import load_model, write_adapter
-from raflora.worker.trainer.training import TrainingOptions
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import Privacy
 
 pytestmark = pytest.mark.torch

@@ -23,6 +23,7 @@ from raflora.worker.data.site.splitting import SiteHistory
 from raflora.worker.deidentification.detection import Search
 from raflora.worker.deidentification.phrases import Phrases, key_of
 from raflora.worker.deidentification.targets import Part, mentions_person, targets_in
+from raflora.worker.device import footprint
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.site_state.leakage_scores import Measured, Measurements
 from raflora.worker.site_state.recitation import Recitation, Recited, Standing
@@ -33,7 +34,6 @@ from raflora.worker.trainer.measuring.recitation import measure_recitation, targ
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.site_identifiers import SiteIdentifiers
-from raflora.worker.trainer.tasks.language import logit_tiles
 from raflora.worker.trainer_protocol import Detectors
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
@@ -372,11 +372,12 @@ def test_the_scores_of_tiles_are_those_of_the_whole_logits(tmp_path, monkeypatch
     ids = torch.tensor([[5, 6, 7, 8, 9, 10], [11, 12, 13, 14, 0, 0]])
     labels = ids.masked_fill((ids == 0) | (torch.arange(6) < 2), -100)
     head = model.base.get_output_embeddings()
-    monkeypatch.setattr(logit_tiles, "MAX_LOGITS_BYTES", 2 * 4 * len(head.weight))
+    monkeypatch.setattr(footprint, "MAX_LOGITS_BYTES", 2 * 4 * len(head.weight))
     heights = []
     with evaluation_mode(model.live):
         whole = model.live(input_ids=ids, attention_mask=ids != 0).logits
-        head.register_forward_hook(lambda _, __, logits: heights.append(logits[..., 0].numel()))
+        project = head.forward
+        head.forward = lambda states: heights.append(states[..., 0].numel()) or project(states)
         found = list(target_scores(model, {"input_ids": ids, "attention_mask": ids != 0, "labels": labels}))
     assert max(heights) == 2
     for own, logits, tokens, end in zip(found, whole, ids, (6, 4), strict=True):

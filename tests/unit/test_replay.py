@@ -8,6 +8,7 @@ import pytest
 import torch
 from chat_families import FAMILIES
 from published_models import save_published
+from scipy.special import xlogy
 from structlog.testing import capture_logs
 from tiny_models import LLAMA_ORDER, PLAN, random_adapter, tiny_llama
 
@@ -16,19 +17,22 @@ from raflora.common.reports.preprocessing import PLAIN_TEXT, TEMPLATE, Preproces
 from raflora.worker.adapter_files.prompting import prompt_format_of
 from raflora.worker.config import ModelConfig
 from raflora.worker.data.records.conversations import Instruction
+from raflora.worker.device import footprint
 from raflora.worker.scoring.general_questions import QUESTIONS, mentions_a_question
 from raflora.worker.trainer.checkpoint_files import CheckpointFiles
-from raflora.worker.trainer.checkpoints import Checkpoints
 from raflora.worker.trainer.general_chat import general_chat, site_chat
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
+from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.replay.source import ReplaySource
 from raflora.worker.trainer.replay.writing import _Turns
-from raflora.worker.trainer.replay_step import divergence
-from raflora.worker.trainer.tasks.language import logit_tiles
-from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator
+from raflora.worker.trainer.tasks.language.logit_tiles import logit_scaling
+from raflora.worker.trainer.tasks.language.objective import LanguageCollator
+from raflora.worker.trainer.tasks.language.passes import GPU, batches_of
+from raflora.worker.trainer.tasks.language.targets import loss_on_targets
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.task import tokenizer_in
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import REPLAY_FILE
 
 pytestmark = [pytest.mark.torch, pytest.mark.search]
@@ -60,8 +64,20 @@ def trained(source, replay, plan=PLAN, report=lambda *_: None, **more):
     return np.concatenate([each.lora_B.ravel() for each in read_adapter(model).modules.values()]), outcome.metrics
 
 
+def divergence(model, conversations):
+    """Return the weighted mean of the KL divergences. The loss leaves out the base model's entropy."""
+    texts = conversations.texts(list(range(len(conversations))), 1.0)
+    ((inputs, targets),) = batches_of(
+        texts, model.base, replace(GPU, fixed_tokens=10**6), at_once=99, shares_tokens=True
+    )
+    weights = np.column_stack([targets.weights, targets.rest]).astype(np.float64)
+    entropy = -xlogy(weights, weights / weights.sum(axis=1, keepdims=True)).sum()
+    return loss_on_targets(model.live, inputs, targets, model.device)[0] - entropy
+
+
 def distance(source, conversations):
-    return divergence(source.model.live, conversations, source.model.device).item() / len(conversations)
+    with evaluation_mode(source.model.live):
+        return divergence(source.model, conversations).item()
 
 
 @pytest.mark.parametrize("family", ["llama", "gemma2", "qwen3_5"])
@@ -99,17 +115,19 @@ def test_tiles_of_logits_give_the_same_term_and_gradient(tmp_path, monkeypatch, 
     live = source.model.live.train()
     heights = []
     head = source.model.base.get_output_embeddings()
-    head.register_forward_hook(lambda _, __, logits: heights.append(logits.shape[1]))
+    logit_scaling(source.model.base)
+    project = head.forward
+    head.forward = lambda states: heights.append(len(states)) or project(states)
 
     def computed():
         heights.clear()
-        term = divergence(live, written, source.model.device)
+        term = divergence(source.model, written)
         trained = [each for each in live.parameters() if each.requires_grad]
         return term, torch.cat([each.ravel() for each in torch.autograd.grad(term, trained)])
 
     whole = computed()
     assert max(heights) > 3
-    monkeypatch.setattr(logit_tiles, "MAX_LOGITS_BYTES", 3 * 4 * len(head.weight))
+    monkeypatch.setattr(footprint, "MAX_LOGITS_BYTES", 3 * 4 * len(head.weight))
     torch.testing.assert_close(computed(), whole, rtol=1e-3, atol=1e-4)
     assert max(heights) == 3
 
@@ -126,7 +144,7 @@ def test_a_resumed_training_arrives_at_the_same_update(source, written, tmp_path
             raise InterruptedError
 
     def checkpoints():
-        return Checkpoints(CheckpointFiles(tmp_path, 1e-9, lambda: "data"))
+        return CheckpointFiles(tmp_path, 1e-9, lambda: "data")
 
     with pytest.raises(InterruptedError):
         trained(source, written, checkpoints=checkpoints(), report=interrupt)

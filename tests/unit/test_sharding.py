@@ -18,10 +18,11 @@ from raflora.worker.trainer.distributed.fsdp import Sharding
 from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.distributed.shard_units import shared_parameters, units_of
 from raflora.worker.trainer.launched import saved_bytes
+from raflora.worker.trainer.measuring.losses import evaluate
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, load_model, write_adapter
 from raflora.worker.trainer.model.base_model import load_base
 from raflora.worker.trainer.tasks.task import ModelError
-from raflora.worker.trainer.training import evaluate, train
+from raflora.worker.trainer.training import train
 
 pytestmark = pytest.mark.torch
 IDS = torch.tensor([[1, 2, 3]])

@@ -23,9 +23,10 @@ from raflora.simulation.executors.resources import ExperimentPaths
 from raflora.simulation.runner import run_experiment
 from raflora.worker.config import DataConfig
 from raflora.worker.data.loading import LocalData, load_data
+from raflora.worker.trainer.measuring.losses import evaluate
 from raflora.worker.trainer.model.adapter import load_model, read_adapter
 from raflora.worker.trainer.tasks.task import ModelError
-from raflora.worker.trainer.training import evaluate, train
+from raflora.worker.trainer.training import train
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 

@@ -32,7 +32,8 @@ from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.dry_run import longest_example
 from raflora.worker.trainer.measuring import evaluation
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import GENERATION, LOSS, EvaluationPlan, Privacy
 
 pytestmark = [pytest.mark.torch, pytest.mark.search]

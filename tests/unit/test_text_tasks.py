@@ -12,9 +12,9 @@ from trl.trainer.dpo_config import DPOConfig
 from trl.trainer.dpo_trainer import DPOTrainer
 
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.device import footprint
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.model.adapter import load_model, write_adapter
-from raflora.worker.trainer.tasks.language import language_trainer
 from raflora.worker.trainer.tasks.preferences import PreferenceTuning
 from raflora.worker.trainer.tasks.seq2seq import Seq2Seq
 from raflora.worker.trainer.tasks.speech import SpeechToText
@@ -24,12 +24,12 @@ ASKED = [{"role": "user", "content": "How many?"}]
 CHOSEN, REJECTED = ([{"role": "assistant", "content": text}] for text in ("Ada has 12 apples", "None"))
 
 
-@pytest.mark.parametrize("max_logits_bytes", [0, 1 << 30], ids=["fused head", "plain head"])
+@pytest.mark.parametrize("max_logits_bytes", [0, 1 << 30], ids=["tiles", "whole logits"])
 def test_dpo_has_the_loss_of_trls_trainer_for_every_form_of_a_record(
     max_logits_bytes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(DPOTrainer, "_send_telemetry", lambda _: None)
-    monkeypatch.setattr(language_trainer, "MAX_LOGITS_BYTES", max_logits_bytes)
+    monkeypatch.setattr(footprint, "MAX_LOGITS_BYTES", max_logits_bytes)
     model = load_model(ModelConfig(path=str(tiny_llama(tmp_path)), device="cpu"), LLAMA_ORDER)
     preparation = PreferenceTuning().prepare(tmp_path, model.base, (), DataConfig(chat=True))
     write_adapter(model, random_adapter(model.spec, 4), scaling=1.0)

@@ -25,7 +25,8 @@ from raflora.worker.trainer.moments_and_sketches.basis_sketch import collect_ske
 from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.tasks.task import ModelError
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import Privacy
 
 pytestmark = pytest.mark.torch

@@ -29,10 +29,11 @@ from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import LocalData, load_data
 from raflora.worker.data.site.splitting import SiteHistory
 from raflora.worker.site_state.split_rule import SplitMethod, SplitRule
+from raflora.worker.trainer.measuring.losses import evaluate
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.task import Preparation
-from raflora.worker.trainer.tasks.trainers import ExactTrainer
-from raflora.worker.trainer.training import Pruning, TrainingOptions, WorkOutcome, evaluate, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import Pruning, TrainingOptions, WorkOutcome
 from raflora.worker.trainer_protocol import Diverged, ModelOrder
 
 pytestmark = pytest.mark.torch
@@ -79,13 +80,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Site:
 
 def start(site: Site, rank: int = 4) -> Adapter:
     return slice_adapter(initial_adapter(site.model.spec, 8, seed=5), rank, scaling=1.0)
-
-
-def test_transformers_and_accelerate_use_the_chosen_device(tmp_path: Path) -> None:
-    chosen = torch.device("meta")  # any that is not the CPU
-    settings = {"chosen": chosen, "output_dir": str(tmp_path), "report_to": "none"}
-    trainer = ExactTrainer(model=torch.nn.Linear(1, 1), args=ExactTrainer.arguments_class(**settings))
-    assert (trainer.args.device, trainer.accelerator.device) == (chosen, chosen)
 
 
 def test_the_same_slice_plan_and_data_give_the_same_bytes(site: Site) -> None:

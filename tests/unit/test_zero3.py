@@ -1,6 +1,7 @@
 """DeepSpeed ZeRO-3 on a frozen base model, in a single-process group, which also releases unused weights."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ from raflora.worker.distributed.options import Zero3
 from raflora.worker.trainer.distributed.fsdp import Sharding
 from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter
-from raflora.worker.trainer.tasks.language.language_trainer import fused_head
+from raflora.worker.trainer.tasks.language.logit_tiles import text_log_probs
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder
 
@@ -55,13 +56,14 @@ def assert_same(found: dict[str, torch.Tensor], expected: dict[str, torch.Tensor
         torch.testing.assert_close(found[name], gradient, msg=name)
 
 
-def test_a_fused_head_is_gathered_for_the_backward_pass(tmp_path: Path, group: Group) -> None:
+@pytest.mark.parametrize("saved", [(), ("lm_head",)], ids=["frozen head", "trained head"])
+def test_the_head_is_gathered_for_its_tiles(tmp_path: Path, group: Group, saved: tuple[str, ...]) -> None:
     tiny_llama(tmp_path)
     both = []
     for over in (None, group):
-        model = loaded(tmp_path, LLAMA_ORDER, over)
-        with fused_head(model.base):
-            both.append(gradients(model, input_ids=IDS, labels=IDS, fused_lm_head=True))
+        model = loaded(tmp_path, replace(LLAMA_ORDER, modules_to_save=saved), over)
+        text_log_probs(model.live, {"input_ids": IDS, "labels": IDS}).sum().backward()
+        both.append({name: p.grad for name, p in model.live.named_parameters() if p.grad is not None})
     assert_same(both[1], both[0])
 
 

@@ -40,16 +40,12 @@ EAGER_FAMILIES = frozenset(
     | {"nllb-moe", "openai-gpt", "rembert", "roformer", "switch_transformers", "vaultgemma", "xglm", "xlm", "xlnet"}
 )
 _ATTENTION_BYTES = 2 * FLOAT32_BYTES  # per head and pair of tokens
-_LOSS_COPIES = 3  # of whole logits: the log-softmax, its gradient and the logits'
-TILE_WORDS = 4096  # the width of the worker's tile of logits
-_TILE_BYTES = 14  # an allowance per entry
-_TILE_TOKENS = 4096  # its largest height
-# The float32 logits that a CPU holds at once, and those of a GPU's replay. The worker has the same constants.
+LOSS_COPIES = 3  # of a tile of logits: the log-softmax, its gradient and the logits'
+# The float32 logits at once. A GPU reads the whole head for each tile, so a larger pass gets larger tiles.
 MAX_LOGITS_BYTES = 256 << 20
-GPU_TILE_BYTES = 16 << 20
-CPU_TILE_TOKENS = 128
-_REPLAY_COPIES = 5
-_REPLAY_TOKENS = 160  # of a conversation's answers, at most
+_CPU_TILE_TOKENS = 128  # more are no faster
+_GPU_TILE_BYTES = 16 << 20, 64 << 20  # the least and the most
+_GPU_TILE_BYTES_PER_TOKEN = 16 << 10
 
 
 @dataclass(frozen=True)
@@ -95,9 +91,8 @@ class StepSetting:
     is_private: bool = False  # gradients are computed per example
     uses_adapter_muon: bool = False  # it has one moment in place of two, except with `is_private`
     offload: str = "none"  # as in the worker's settings
-    uses_replay: bool = False
     is_cpu: bool = False
-    has_whole_logits: bool = False  # on a CPU, as with DPO or an encoder-decoder model, and always with `is_private`
+    has_whole_logits: bool = False  # as an encoder-decoder model has
 
     @property
     def trained_parts(self) -> TrainedParts:
@@ -231,7 +226,7 @@ def _activation_bytes(spec: AdapterSpec, rank: int, base: BaseFacts, setting: St
     saved = tokens * (base.layers * layer_bytes + _adapted_bytes(spec, rank, setting))
     logits = _logits_bytes(tokens, base, setting) if setting.is_language_model else 0
     if not setting.checkpoints_gradients:
-        return saved + logits
+        return saved + logits + _folded_bytes(spec, rank, setting)
     # Only the layers' inputs are kept. The logits are gone when the first layer is recomputed.
     return tokens * base.layers * each * base.hidden_size + max(logits, saved // base.layers)
 
@@ -248,15 +243,25 @@ def _adapted_bytes(spec: AdapterSpec, rank: int, setting: StepSetting) -> int:
     return (FLOAT32_BYTES if setting.is_private else each) * sum(width for _, width in inputs) + projections
 
 
+def _folded_bytes(spec: AdapterSpec, rank: int, setting: StepSetting) -> int:
+    """Return the size of the folded factors' narrower side and of its gradient, and the slice's copy on the other."""
+    if not setting.extra_core_rank or OffloadedParts.of(setting.offload, is_private=False).factors:
+        return 0
+    narrow = sum(min(module.in_features, module.out_features) for module in spec.modules)
+    return DTYPE_BYTES[setting.dtype] * (2 * narrow * setting.extra_core_rank + spec.per_rank * rank)
+
+
 def _logits_bytes(tokens: int, base: BaseFacts, setting: StepSetting) -> int:
-    """Return the most that the head takes for this many tokens or fewer, in training or in replay."""
+    """Return the most that the head takes for this many tokens or fewer."""
     row_bytes = FLOAT32_BYTES * base.vocabulary
-    tile_bytes = min(MAX_LOGITS_BYTES, CPU_TILE_TOKENS * row_bytes) if setting.is_cpu else GPU_TILE_BYTES
-    replayed = min(tokens, _REPLAY_TOKENS * min(2, setting.micro_batch)) * setting.uses_replay
-    replay = _REPLAY_COPIES * min(tile_bytes, replayed * row_bytes)
-    if setting.is_cpu and not (setting.has_whole_logits or setting.is_private):
-        return max(_LOSS_COPIES * min(tile_bytes, tokens * row_bytes), replay)
-    word_bytes = _TILE_BYTES * min(tokens, _TILE_TOKENS) + FLOAT32_BYTES * base.hidden_size  # logits and weights
-    fused = word_bytes * min(base.vocabulary, TILE_WORDS)
-    whole = _LOSS_COPIES * min(MAX_LOGITS_BYTES, tokens * row_bytes) * setting.is_cpu
-    return max(fused, whole, replay)
+    tile_bytes = row_bytes * tile_tokens(base.vocabulary, tokens, is_cpu=setting.is_cpu)
+    return LOSS_COPIES * min(tokens * row_bytes, MAX_LOGITS_BYTES if setting.has_whole_logits else tile_bytes)
+
+
+def tile_tokens(vocabulary: int, pass_tokens: int, *, is_cpu: bool) -> int:
+    """Return the number of tokens whose logits a language model computes at once, in a pass of so many."""
+    row_bytes = FLOAT32_BYTES * max(1, vocabulary)
+    if is_cpu:
+        return max(1, min(_CPU_TILE_TOKENS, MAX_LOGITS_BYTES // row_bytes))
+    least, most = _GPU_TILE_BYTES
+    return max(1, min(most, max(least, _GPU_TILE_BYTES_PER_TOKEN * pass_tokens)) // row_bytes)

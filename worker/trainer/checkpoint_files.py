@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 import structlog
 import torch
@@ -25,6 +25,17 @@ from raflora.worker.trainer.tensor_stream import StoredTensors, write_tensors
 Tensors = Mapping[str, torch.Tensor]
 
 log = structlog.get_logger()
+
+
+@runtime_checkable
+class Resumable(Protocol):
+    """A part of the training step whose state lasts for a round."""
+
+    def snapshot(self) -> Tensors:
+        """Return the state, under names that no other part uses."""
+
+    def restore(self, saved: Tensors) -> None:
+        """Take the state from the snapshots of all parts."""
 
 
 @dataclass(frozen=True)

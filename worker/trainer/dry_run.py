@@ -27,6 +27,7 @@ from raflora.common.recipe.versions import WITH_ADAPTER_MUON
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import ModelConfig, WorkerConfig
 from raflora.worker.data.loading import Example
+from raflora.worker.device.footprint import FLOAT32_BYTES, MAX_LOGITS_BYTES
 from raflora.worker.device.offloading import SHARED_MEMORY
 from raflora.worker.trainer.accelerator import limit_memory, shares_memory
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
@@ -35,11 +36,10 @@ from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write
 from raflora.worker.trainer.model.base_model import DIGEST_FILE, device_of
 from raflora.worker.trainer.out_of_memory import failing_in_time, free_memory
 from raflora.worker.trainer.progress import Report
-from raflora.worker.trainer.replay_step import Conversations
-from raflora.worker.trainer.tasks.language.language_trainer import needs_fused_head
-from raflora.worker.trainer.tasks.language.logit_tiles import LOGIT_BYTES, MAX_LOGITS_BYTES
+from raflora.worker.trainer.replay.conversations import Conversations
 from raflora.worker.trainer.tasks.task import Collator, length_limit, longest_input, num_embeddings, tokenizer_in
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import DryRun, ModelOrder, Privacy
 
 WARM_UP_STEPS = 2  # the first step allocates memory, and the second may still select kernels
@@ -51,8 +51,7 @@ _FROZEN_BYTES = 12  # per LoRA parameter of the global rank: the remainder, and 
 _MAX_PASSES = 3  # per step; the second one's time stands for those that are left out
 _REPLAY_ANSWER_TOKENS = 160  # the most that a conversation has
 _REPLAY_TOP_TOKENS = 32
-_LOSS_COPIES = 3  # of whole logits: their log-softmax, its gradient and theirs
-_REPLAY_COPIES = 5
+_REPLAY_COPIES = 2
 _SEED = 0
 _KIBI = 1024
 _STATUS = Path("/proc/self/status")
@@ -204,11 +203,10 @@ def _unmeasured_bytes(setup: DryRunSetup, run: DryRun, steps: int) -> int:
     moments = 0 if steps > 1 else 1 if run.uses_adapter_muon and not setup.clip else 2  # the first step makes them
     found = trained * (moments + (_passes(run) > 1))
     if task_spec(model.task.name).is_language_model:
-        # DPO and DP-SGD give shorter texts whole logits. Otherwise, this is room for replay and the frozen states.
-        num_logits = model.base.config.get_text_config().vocab_size * run.micro_batch * _num_tokens(setup.example)
-        copies = _REPLAY_COPIES if run.uses_replay and setup.is_chat_model else _LOSS_COPIES
-        copies -= 0 if needs_fused_head(model.device, num_logits) else _LOSS_COPIES
-        found += copies * min(MAX_LOGITS_BYTES, LOGIT_BYTES * num_logits)
+        # Room for replay's texts and the frozen states.
+        row_bytes = FLOAT32_BYTES * model.base.config.get_text_config().vocab_size
+        tile_bytes = min(MAX_LOGITS_BYTES, row_bytes * run.micro_batch * _num_tokens(setup.example))
+        found += _REPLAY_COPIES * tile_bytes if run.uses_replay and setup.is_chat_model else 0
     return found
 
 
@@ -255,7 +253,7 @@ class _StepTimer:
         self._has_begun = False
 
     def begin(self, *_: Any) -> None:
-        """Start the first step at the first forward pass, after the Trainer has been built."""
+        """Start the first step at the first forward pass, after the round has been set up."""
         if not self._has_begun:
             self._has_begun = True
             self._marks = [time.perf_counter()]

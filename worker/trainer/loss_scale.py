@@ -1,63 +1,64 @@
-"""float16's loss scale across rounds.
+"""The factor on a float16 model's loss, without which small gradients would round to zero.
 
-Each round has a new Trainer, whose scaler starts at 65,536 and skips one step for each halving that the model needs.
+It follows the rule of torch's GradScaler. That class decides for each optimizer by itself, and does not wait for its
+copies between a GPU and offloaded factors. The scale lasts across rounds, since finding it skips a step per halving.
 """
 
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from collections.abc import Mapping, Sequence
 
 import structlog
-from transformers import TrainerCallback
+import torch
 
-from raflora.worker.trainer.attributes import override_attributes, with_callback
 from raflora.worker.trainer.model.adapter import AdaptedModel
+
+_FIRST_SCALE = 65536.0
+_GROWTH_STEPS = 2000  # without an overflow, after which the scale doubles
 
 log = structlog.get_logger()
 
 
-class _SkippedSteps(TrainerCallback):
-    """Counts the steps that lower the scale. With a fused optimizer, accelerate does not notice them."""
+class LossScale:
+    """The scale during one round. It does nothing in another dtype."""
 
-    def __init__(self, scaler: Any) -> None:
-        self._scaler = scaler
-        self.scale = scaler.get_scale()
-        self.count = 0
+    def __init__(self, model: AdaptedModel) -> None:
+        self._model = model
+        self._is_used = model.dtype == torch.float16
+        self._scale, self._good_steps = model.loss_scale or (_FIRST_SCALE, 0)
+        self._skipped = 0
 
-    def on_train_begin(self, *_: Any, **__: Any) -> None:
-        self.scale = self._scaler.get_scale()  # a checkpoint may have restored another
+    def scaled(self, loss: torch.Tensor) -> torch.Tensor:
+        """Return what the backward pass starts from."""
+        return loss * self._scale if self._is_used else loss
 
-    def on_optimizer_step(self, *_: Any, **__: Any) -> None:
-        scale = self._scaler.get_scale()
-        self.count += scale < self.scale
-        self.scale = scale
+    def unscale(self, parameters: Sequence[torch.Tensor]) -> bool:
+        """Remove the scale from the gradients, and return whether the step can be taken."""
+        gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+        if not (self._is_used and gradients):
+            return True
+        torch._foreach_div_(gradients, self._scale)
+        if not torch.nn.utils.get_total_norm(gradients).isfinite():
+            self._scale /= 2
+            self._good_steps = 0
+            self._skipped += 1
+            return False
+        self._good_steps = (self._good_steps + 1) % _GROWTH_STEPS
+        if not self._good_steps:
+            self._scale *= 2
+        return True
 
+    def keep(self, steps: int) -> None:
+        """Leave the scale for the model's next training, and log any skipped steps."""
+        self._model.loss_scale = self._scale, self._good_steps
+        if self._skipped:
+            found = {"skipped": self._skipped, "steps": steps, "loss_scale": self._scale}
+            log.warning("steps overflowed in float16 and were skipped", **found)
 
-@contextmanager
-def kept_loss_scale(trainer: Any, model: AdaptedModel) -> Iterator[None]:
-    """Start from the scale at which the model's last successful training ended, and log any skipped steps."""
-    scaler = trainer.accelerator.scaler
-    if scaler is None or not scaler.is_enabled():
-        yield
-        return
-    if model.scaler_state:
-        scaler.load_state_dict(model.scaler_state)
-    skipped = _SkippedSteps(scaler)
-    with with_callback(trainer, skipped), _unscaling_on_host(scaler) if model.has_host_factors else nullcontext():
-        yield
-    model.scaler_state = scaler.state_dict()
-    if skipped.count:
-        steps = trainer.state.global_step
-        log.warning(
-            "steps overflowed in float16 and were skipped", skipped=skipped.count, steps=steps, loss_scale=skipped.scale
-        )
+    def snapshot(self) -> dict[str, torch.Tensor]:
+        """See Resumable."""
+        return {"loss_scale": torch.tensor([self._scale, self._good_steps], dtype=torch.float64)}
 
-
-def _unscaling_on_host(scaler: Any) -> AbstractContextManager[None]:
-    """The scaler copies its scale to each gradient's device without waiting, which is only safe from the host."""
-    unscale = scaler._unscale_grads_
-
-    def from_host(optimizer: Any, inverse_scale: Any, found_inf: Any, allow_fp16: bool) -> Any:
-        return unscale(optimizer, inverse_scale.cpu(), found_inf.cpu(), allow_fp16)
-
-    return override_attributes(scaler, {"_unscale_grads_": from_host})
+    def restore(self, saved: Mapping[str, torch.Tensor]) -> None:
+        """See Resumable."""
+        if "loss_scale" in saved:
+            scale, good_steps = saved["loss_scale"].tolist()
+            self._scale, self._good_steps = scale, int(good_steps)

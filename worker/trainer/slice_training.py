@@ -11,7 +11,7 @@ from raflora.worker.data.loading import Example
 from raflora.worker.trainer.model.adapter import AdaptedModel, read_update, write_adapter
 from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.tasks.task import Collator
-from raflora.worker.trainer.training import TrainingOptions, WorkOutcome
+from raflora.worker.trainer.training_options import TrainingOptions, WorkOutcome
 
 
 @dataclass(frozen=True)

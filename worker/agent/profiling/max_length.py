@@ -99,12 +99,11 @@ def _fits(length: int, survey: LengthSurvey, config: WorkerConfig, handshake: Ha
         quantization=config.model.quantization,
         checkpoints_gradients=config.model.gradient_checkpointing,
         is_language_model=target in (Target.TEXT, Target.PREFERENCE),
-        has_whole_logits=target is Target.PREFERENCE or task.is_encoder_decoder,
+        has_whole_logits=task.is_encoder_decoder,
         extra_core_rank=handshake.extra_core_rank,
         uses_adapter_muon=handshake.uses_adapter_muon and not config.personalizes_with_adamw(handshake.model.task),
         is_private=config.policy.privacy is not None,
         offload=config.model.offload,
-        uses_replay=handshake.uses_replay,
         is_cpu=is_cpu,
     )
     spec = AdapterSpec(tuple(ModuleShape(f"layer{n:06}", *sides) for n, sides in enumerate(survey.modules)))

@@ -13,8 +13,7 @@ import torch
 from transformers import Trainer
 
 from raflora.worker.trainer.attributes import override_attributes
-from raflora.worker.trainer.checkpoint_files import Tensors
-from raflora.worker.trainer.checkpoints import Resumable
+from raflora.worker.trainer.checkpoint_files import Resumable, Tensors
 from raflora.worker.trainer.custom.record_gradients import RecordGradients
 from raflora.worker.trainer.dp.dp_sgd import Mechanism, RandomBytes, check_model, clip_factors
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate

@@ -19,8 +19,8 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.partial_training import TimeLimit
 from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.worker.trainer.attributes import with_callback
-from raflora.worker.trainer.checkpoints import Checkpoints
 from raflora.worker.trainer.custom.by_record import recording_predictions
+from raflora.worker.trainer.custom.checkpoints import Checkpoints
 from raflora.worker.trainer.custom.distributed import AcceleratorGroup
 from raflora.worker.trainer.custom.dp import applying_dp_sgd, check_trainer
 from raflora.worker.trainer.custom.join import Round, Site
@@ -31,12 +31,12 @@ from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.optim.kept_momentum import momentum_in
 from raflora.worker.trainer.out_of_memory import MicroBatch
 from raflora.worker.trainer.time_limit import StopInTime
-from raflora.worker.trainer.training import TIMING_METRICS
 
 log = logging.getLogger(__name__)  # not structlog, so warnings reach the terminal without any logging setup
 
 _INVALID_CHARACTERS = re.compile("[^a-z0-9_]")  # characters that are not allowed in a metric name
 _LONGEST_NAME = 63
+_TIMING_METRICS = {"eval_runtime", "eval_samples_per_second", "eval_steps_per_second", "eval_model_preparation_time"}
 
 
 def federate(trainer: Any, settings: str | PathLike[str]) -> None:
@@ -230,7 +230,7 @@ def _evaluate(trainer: Any) -> EvaluationResult:
 
 def _metrics_of(found: Mapping[str, Any]) -> Metrics:
     measured = {
-        name: value for name, value in found.items() if name not in TIMING_METRICS and isinstance(value, int | float)
+        name: value for name, value in found.items() if name not in _TIMING_METRICS and isinstance(value, int | float)
     }
     return {metric_name(name): float(value) for name, value in measured.items()}
 
@@ -262,16 +262,25 @@ def _frozen_gc() -> Iterator[None]:
         gc.unfreeze()
 
 
-class _StopRoundInTime(StopInTime):
+class _StopRoundInTime(TrainerCallback):
     """A callback that stops the training in time, and makes the round's update a partial one."""
 
     def __init__(self, round: Round, limit: TimeLimit, accelerator: Any) -> None:
-        super().__init__(limit, AcceleratorGroup(accelerator).agree)
+        self._stop = StopInTime(limit, AcceleratorGroup(accelerator).agree)
         self._round = round
+
+    def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:  # noqa: ARG002
+        """Start to measure the steps."""
+        self._stop.begin(state.global_step, state.max_steps)
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:  # noqa: ARG002
+        """Stop if any process would be late."""
+        control.should_training_stop |= self._stop.is_late(state.global_step)
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:  # noqa: ARG002
         """Note the steps that were taken."""
-        self._round._partial_steps = (self.stopped_after, state.max_steps) if self.stopped_after else None
+        taken = self._stop.stopped_after
+        self._round._partial_steps = (taken, state.max_steps) if taken else None
 
 
 class _RoundCallback(TrainerCallback):

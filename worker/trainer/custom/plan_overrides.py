@@ -16,12 +16,12 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.rules import slice_rate
 from raflora.worker.trainer.attributes import override_attributes
-from raflora.worker.trainer.checkpoints import Resumable
+from raflora.worker.trainer.batches import MAX_SEED
+from raflora.worker.trainer.checkpoint_files import Resumable
+from raflora.worker.trainer.custom.muon_callback import taking_muon_steps
 from raflora.worker.trainer.model.core_with_slice import named_cores
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
-from raflora.worker.trainer.optim.step import StepOptions, muon_steps
 from raflora.worker.trainer.out_of_memory import largest_divisor
-from raflora.worker.trainer.training import MAX_SEED
 
 # Reset values for the state that trl's generating trainers keep between rounds: completions and their weights' step.
 _GENERATION_STATE = {"_step": 0, "_buffered_inputs": None, "_last_loaded_step": -1}
@@ -52,7 +52,7 @@ def applying_plan(
             (trainer.accelerator.dataloader_config, {"data_seed": seed}),
         ):
             stack.enter_context(override_attributes(target, values))
-        parts = stack.enter_context(muon_steps(trainer, trainer.model, plan, StepOptions(momentum=momentum)))
+        parts = stack.enter_context(taking_muon_steps(trainer, plan, momentum))
         _sync_batch_size(trainer)
         trainer.optimizer = trainer.lr_scheduler = None
         trainer.model_wrapped = trainer.model

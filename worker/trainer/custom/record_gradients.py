@@ -10,8 +10,8 @@ from typing import Any
 import torch
 from transformers import set_seed
 
+from raflora.worker.trainer.batches import MAX_SEED
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
-from raflora.worker.trainer.training import MAX_SEED
 
 _TOLERANCE = 1e-3  # relative difference allowed between two passes: the summation order on GPUs varies
 _MAX_UNEXPLAINED = 0.1  # fraction of a batch's gradient that its records need not explain: padding has a small effect

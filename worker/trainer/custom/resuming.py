@@ -12,7 +12,7 @@ from transformers import set_seed
 
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.checkpoint_files import CheckpointFiles
-from raflora.worker.trainer.checkpoints import Checkpoints
+from raflora.worker.trainer.custom.checkpoints import Checkpoints
 from raflora.worker.trainer.custom.distributed import AcceleratorGroup
 from raflora.worker.trainer.record_digest import digest_of_records
 

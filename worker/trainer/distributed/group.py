@@ -87,6 +87,11 @@ class Group:
         """Whether this is process 0, which talks to the agent and writes results."""
         return self.rank == 0
 
+    @property
+    def is_sharded(self) -> bool:
+        """Whether the processes share one base model, so that they must make their passes together."""
+        return self.accompany is not None
+
     def together[Result](self, work: Callable[[], Result], word_of: Callable[[Exception], str]) -> Result:
         """Run `work` in step with the other processes. If it fails in one process, it fails in all.
 

@@ -5,9 +5,8 @@ each batch. The summed gradient equals the batch gradient for any number of proc
 module is independent of the task.
 """
 
-from collections.abc import Sequence, Set
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -16,78 +15,35 @@ from torch.utils.data import Subset
 from transformers import EvalPrediction
 
 from raflora.common.errors import InvalidRequest
-from raflora.worker.trainer.attributes import override_attributes
 from raflora.worker.trainer.distributed.group import Group
 
-_PLACEHOLDER = "raflora_no_part"  # marks a placeholder batch, which takes part in the step but contributes nothing
 
+class GradientSum:
+    """Adds up the gradients and the loss of a step over the group."""
 
-def _collate_part(examples: Sequence[Any], collator: Any, group: Group, gaps: Set[int], numbers: list[int]) -> Any:
-    """Collate this process's part of a batch, or a one-example placeholder if a short batch leaves it no examples."""
-    mine = [numbers[place] for place in part_of(len(numbers), group) if numbers[place] not in gaps]
-    batch = collator([examples[number] for number in mine or numbers[:1]])
-    return batch if mine else {**batch, _PLACEHOLDER: True}
+    def __init__(self, trained: Sequence[torch.Tensor], group: Group) -> None:
+        """The buffer is allocated now, while memory is free."""
+        self._trained = trained
+        self._group = group
+        if group.size > 1:
+            self._flat = torch.zeros(sum(each.numel() for each in trained) + 1, device=trained[0].device)
+            group.agree()
+            group.add_up(self._flat)  # NCCL allocates its own memory, outside torch's, on the first all-reduce
 
-
-class GroupSteps:
-    """A Trainer mixin for data-parallel training steps. It must precede the Trainer class in the bases."""
-
-    group: Group
-    gaps: Set[int] = frozenset()  # the places in the dataset that no process trains on
-    train_dataset: Any
-    data_collator: Any
-    _flat: torch.Tensor | None = None  # buffer for all gradients and the loss; allocated early, while memory is free
-    _loss: torch.Tensor | None = None
-
-    def get_train_dataloader(self) -> Any:
-        """Return a data loader with the single-process batch order that yields this process's part of each batch."""
-        collator = partial(_collate_part, self.train_dataset, self.data_collator, self.group, self.gaps)
-        # The loader draws indices, so that a process does not prepare the examples of other processes.
-        with override_attributes(self, {"train_dataset": range(len(self.train_dataset)), "data_collator": collator}):
-            return super().get_train_dataloader()  # type: ignore[misc] # defined by the Trainer
-
-    def compute_loss(self, model: Any, inputs: Any, *rest: Any, **more: Any) -> Any:
-        """Return this part's contribution to the mean loss of the whole batch."""
-        is_none = inputs.pop(_PLACEHOLDER, False)
-        found = super().compute_loss(model, inputs, *rest, **more)  # type: ignore[misc] # defined by the Trainer
-        if not is_none:
-            return found
-        return (0 * found[0], *found[1:]) if isinstance(found, tuple) else 0 * found
-
-    def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> torch.Tensor:
-        """Accumulate local gradients. After the last micro-batch, sum them over the group and return the batch loss."""
-        trained = [p for p in model.parameters() if p.requires_grad]
-        if self._flat is None and self.group.size > 1:
-            self._flat = torch.zeros(sum(p.numel() for p in trained) + 1, device=trained[0].device)
-            self.group.agree()
-            self.group.add_up(self._flat)  # NCCL allocates its own memory, outside torch's, on the first all-reduce
-        loss: torch.Tensor = super().training_step(model, inputs, num_items_in_batch)  # type: ignore[misc]
-        self._loss = loss if self._loss is None else self._loss + loss
-        if not self.accelerator.sync_gradients:  # type: ignore[attr-defined]
-            return torch.zeros_like(loss)
-        self.group.agree()
-        total = self._sum(trained, self._loss)
-        self._loss = None
-        return total
-
-    def _get_num_items_in_batch(self, batch_samples: list[Any], device: torch.device) -> Any:
-        counted = [batch for batch in batch_samples if _PLACEHOLDER not in batch]
-        mine = super()._get_num_items_in_batch(counted, device)  # type: ignore[misc]
-        return torch.tensor(self.group.agree(int(mine or 0)), device=device)
-
-    def _sum(self, trained: Sequence[torch.nn.Parameter], loss: torch.Tensor) -> torch.Tensor:
-        """Replace every gradient with its sum over the group, and return the summed loss."""
-        flat = self._flat
-        if flat is None:  # a single process has the sums already
+    def add_up(self, loss: torch.Tensor) -> torch.Tensor:
+        """Replace every gradient with its sum, and return the summed loss."""
+        if self._group.size == 1:
             return loss
-        places = flat[:-1].split_with_sizes([p.numel() for p in trained])
+        flat = self._flat
+        places = flat[:-1].split_with_sizes([each.numel() for each in self._trained])
         flat.zero_()
-        for parameter, place in zip(trained, places, strict=True):
+        for parameter, place in zip(self._trained, places, strict=True):
             if parameter.grad is not None:
                 place.copy_(parameter.grad.reshape(-1))
         flat[-1] = loss
-        self.group.add_up(flat)
-        for parameter, place in zip(trained, places, strict=True):
+        self._group.agree()
+        self._group.add_up(flat)
+        for parameter, place in zip(self._trained, places, strict=True):
             if parameter.grad is not None:
                 parameter.grad.copy_(place.view_as(parameter))
             elif bool(place.any()):
@@ -154,10 +110,3 @@ def per_process_batch(batch_size: int, processes: int) -> int:
             f"divides {batch_size}"
         )
     return batch_size // processes
-
-
-def for_group(trainer_class: Any, group: Group, gaps: Set[int] = frozenset()) -> Any:
-    """Return a data-parallel subclass of the Trainer class. A single process needs it only to leave out `gaps`."""
-    if group.size == 1 and not gaps:
-        return trainer_class
-    return type(f"Group{trainer_class.__name__}", (GroupSteps, trainer_class), {"group": group, "gaps": gaps})

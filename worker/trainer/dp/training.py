@@ -26,7 +26,8 @@ from raflora.worker.trainer.model.adapter import AdaptedModel, set_dropout
 from raflora.worker.trainer.optim.adapter_muon import adamw_shares
 from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.tasks.task import Collator
-from raflora.worker.trainer.training import TrainingOptions, WorkOutcome, check_finite, frozen_by_plan, train
+from raflora.worker.trainer.training import check_finite, frozen_by_plan, train
+from raflora.worker.trainer.training_options import TrainingOptions, WorkOutcome
 from raflora.worker.trainer_protocol import Privacy
 
 
@@ -55,7 +56,6 @@ def train_with_dp_sgd(
     options: TrainingOptions = TrainingOptions(),
     random_bytes: RandomBytes = os.urandom,
     units: Sequence[Sequence[int]] = (),
-    checkpoints: CheckpointFiles | None = None,
 ) -> WorkOutcome:
     """Train the live adapter in place with DP-SGD. Raises NotPrivate or Diverged.
 
@@ -71,6 +71,7 @@ def train_with_dp_sgd(
             "noise; DP-SGD needs a single process: remove [launch]"
         )
     check_model(model.live)
+    checkpoints = options.checkpoints
     set_dropout(model, plan.lora_dropout)
     with frozen_by_plan(model, plan):
         at_once = 1 if needs_single_examples(model) else options.memory_batch or plan.batch_size

@@ -15,7 +15,7 @@ from raflora.worker.trainer.activation_cache import MAX_BYTES, UNASKED_BYTES, fr
 from raflora.worker.trainer.data_loading import identifiers_of, load_site_data, on_cpu, search_before_loading
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS
 from raflora.worker.trainer.dp.trial import needs_single_examples
-from raflora.worker.trainer.flashcard_step import deck_of
+from raflora.worker.trainer.flashcard_deck import deck_of
 from raflora.worker.trainer.general_chat import can_be_checked, site_chat
 from raflora.worker.trainer.handlers.link import AgentLink
 from raflora.worker.trainer.handlers.session import Session

@@ -14,7 +14,7 @@ from raflora.worker.data.site_records import SiteRecords
 from raflora.worker.trainer.accelerator import limit_memory
 from raflora.worker.trainer.checkpoint_files import CheckpointFiles
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
-from raflora.worker.trainer.flashcard_step import Deck
+from raflora.worker.trainer.flashcard_deck import Deck
 from raflora.worker.trainer.general_chat import GeneralChat
 from raflora.worker.trainer.handlers.link import AgentLink
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions
@@ -26,8 +26,8 @@ from raflora.worker.trainer.model.task_files import locate_reference, read_remai
 from raflora.worker.trainer.out_of_memory import MicroBatch
 from raflora.worker.trainer.progress import Progress
 from raflora.worker.trainer.record_digest import digest_of_data
+from raflora.worker.trainer.replay.conversations import Conversations
 from raflora.worker.trainer.replay.source import BATCH, ReplaySource
-from raflora.worker.trainer.replay_step import Conversations
 from raflora.worker.trainer.site_identifiers import SiteIdentifiers
 from raflora.worker.trainer.tasks.task import Preparation
 from raflora.worker.trainer_protocol import REFERENCE_FILE, Collect, Evaluate, Train

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from raflora.common.errors import InvalidRequest
@@ -13,7 +12,6 @@ from raflora.common.recipe.cursor import round_blocks
 from raflora.common.system.durable import write_durably
 from raflora.common.system.failpoints import reach
 from raflora.worker.site_state.split_rule import Use
-from raflora.worker.trainer.checkpoints import Checkpoints
 from raflora.worker.trainer.dp.training import training_for
 from raflora.worker.trainer.handlers.session import Session
 from raflora.worker.trainer.measuring.unchanged_update import warn_if_unchanged
@@ -24,7 +22,7 @@ from raflora.worker.trainer.progress import Stopped
 from raflora.worker.trainer.replay.source import log_missing_teacher
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.time_limit import StopInTime
-from raflora.worker.trainer.training import TrainingOptions, WorkOutcome
+from raflora.worker.trainer.training_options import TrainingOptions, WorkOutcome
 from raflora.worker.trainer_protocol import Train, Trained
 
 _WHAT_TO_CHECK = "check that the data contains something to learn (labels, answers within max_length)"
@@ -46,7 +44,6 @@ def train_update(session: Session, request: Train, trains: SliceTraining = train
     blocks = round_blocks(request.cursor, plan, len(session.data.train)) if request.cursor else None
     ends = blocks.stops if blocks else ()
     stop = StopInTime(request.time_limit, group.agree, ends) if request.time_limit else None
-    train = partial(train, checkpoints=files) if request.privacy else train
     options = TrainingOptions(
         group=group,
         blocks=blocks,
@@ -55,7 +52,7 @@ def train_update(session: Session, request: Train, trains: SliceTraining = train
         flashcards=session.flashcards,
         class_counts=session.data.class_counts,
         stop=stop,
-        checkpoints=Checkpoints(files) if files else None,
+        checkpoints=files,
     )
     session.records.note(Use.PERSONALIZED if request.keeps_steps else Use.TRAINED, request.round)
     progress = session.progress("training")

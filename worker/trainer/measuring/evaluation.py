@@ -43,6 +43,7 @@ from raflora.worker.trainer.measuring.generation import (
     log_likelihoods,
     write_texts,
 )
+from raflora.worker.trainer.measuring.losses import evaluate
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.progress import Report
@@ -58,7 +59,7 @@ from raflora.worker.trainer.tasks.record_scores import (
 )
 from raflora.worker.trainer.tasks.seq2seq import accepted_in
 from raflora.worker.trainer.tasks.task import Collator, Preparation, first_output, longest_input, subset_of
-from raflora.worker.trainer.training import WorkOutcome, evaluate
+from raflora.worker.trainer.training_options import WorkOutcome
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, Diverged, Evaluated, EvaluationPlan
 
 log = structlog.get_logger()

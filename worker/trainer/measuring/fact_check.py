@@ -21,10 +21,10 @@ from raflora.worker.scoring.known_answers import KnownAnswer, read_questions
 from raflora.worker.trainer.general_chat import GeneralChat
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate
+from raflora.worker.trainer.measuring.losses import evaluate
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.language.asked_facts import example_of
 from raflora.worker.trainer.tasks.task import Collator, longest_input
-from raflora.worker.trainer.training import evaluate
 
 REPLY_TOKENS = 64
 

@@ -28,8 +28,8 @@ from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOption
 from raflora.worker.trainer.measuring.identifier_search import Case, Cases, Pace, Personal, find_cases
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
-from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator
 from raflora.worker.trainer.tasks.language.logit_tiles import scores_of_targets
+from raflora.worker.trainer.tasks.language.objective import LanguageCollator
 from raflora.worker.trainer.tasks.task import IGNORE_INDEX, Preparation, longest_input, tokenizer_in
 
 TEXT_BATCH = 4  # the logits over a whole vocabulary are large

@@ -112,7 +112,7 @@ class AdaptedModel(LiveAdapter):
     labels: tuple[str, ...]
     base_model_digest: str
     modules_to_save: tuple[str, ...]
-    scaler_state: dict[str, Any] = field(default_factory=dict)  # see loss_scale.py
+    loss_scale: tuple[float, int] | None = None  # where the last training ended; see loss_scale.py
     offload_hooks: ExitStack = field(default_factory=ExitStack)
     frozen_states: FrozenStates | None = None
 

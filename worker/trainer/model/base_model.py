@@ -84,7 +84,7 @@ def device_of(config: ModelConfig) -> torch.device:
 def set_current_gpu(gpu: torch.device) -> None:
     """Make `gpu` the current device. Raises ModelError if torch cannot compute on it."""
     try:
-        # Triton, which computes a language model's loss, runs on the current GPU regardless of where its tensors are.
+        # Some kernels run on the current GPU regardless of where their tensors are.
         if gpu.type != "mps":  # of which there is only one
             torch.get_device_module(gpu).set_device(gpu)
         torch.ones(1, device=gpu).sum().item()  # a torch build without kernels for this GPU fails only here

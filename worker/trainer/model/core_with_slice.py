@@ -5,9 +5,9 @@ and of the frozen remainder, which is computed by the same products. They stay f
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import numpy as np
 import torch
@@ -19,11 +19,11 @@ from raflora.common.lora.adapter import Array, Factors
 from raflora.common.lora.core_matrix import directions_of, name_of_core, strengths_of, with_remainder
 from raflora.common.lora.drift import Drift
 from raflora.common.recipe.versions import Recipe
-from raflora.worker.trainer.model.fused_core import FusedCore, InputObserver
 from raflora.worker.trainer.model.remainder import DeviceAndDtype, add_product, to_tensor
 
 _PLACE = "beside"  # the name of the submodule on the PEFT layer
-_CALL_VARIANTS = ("Linear", "Linear4bit", "Linear8bitLt")  # other layers of PEFT may ignore `lora_variant`
+
+type InputObserver = Callable[[torch.Tensor, torch.Tensor], None]  # of a core's input and its output's gradient
 
 
 class Removable(Protocol):
@@ -60,17 +60,14 @@ class CoreBeside:
         strengths = strengths_of(full)
         strengths[: own.rank] = 0.0  # PEFT's factors already contribute these directions
         self.name = name
-        self._layer = layer
-        self._is_fused = False
-        self._adapter_name = adapter_name
-        self._into = to_tensor(units.lora_A, to)
-        self._out = to_tensor(units.lora_B, to)
-        self._frozen = to_tensor(np.diag(strengths), to)
+        self.layer = layer
+        self.adapter_name = adapter_name
+        self.strengths = to_tensor(np.diag(strengths), to)  # of the remainder
         self._is_token_layer = is_token_layer
         self._observe: InputObserver | None = None
         self.parameter = place_core(layer, units.rank, to[0])
         self._core: _Core = getattr(layer, _PLACE)
-        self._core.bases = self._into, self._out
+        self.bases = to_tensor(units.lora_A, to), to_tensor(units.lora_B, to)
         nn.init.zeros_(self.parameter)
         self.parameter.requires_grad_(True)
         self._hook: RemovableHandle = layer.get_base_layer().register_forward_hook(self)
@@ -79,6 +76,20 @@ class CoreBeside:
     def effective_core(self) -> torch.Tensor:
         """The core matrix K."""
         return Recipe.core_step * self.parameter
+
+    @property
+    def bases(self) -> tuple[torch.Tensor, torch.Tensor]:
+        """V [global_rank, in_features] and U [out_features, global_rank], in the compute dtype."""
+        return cast(tuple[torch.Tensor, torch.Tensor], self._core.bases)  # they are set until `remove`
+
+    @bases.setter
+    def bases(self, bases: tuple[torch.Tensor, torch.Tensor]) -> None:
+        self._core.bases = bases
+
+    @property
+    def is_observed(self) -> bool:
+        """Whether a function reads the core's inputs."""
+        return self._observe is not None
 
     def observe_inputs(self, observe: InputObserver) -> None:
         """Call this function in every backward pass, but never in a token layer, whose inputs would list the tokens."""
@@ -90,52 +101,38 @@ class CoreBeside:
         self._core.bases = None
 
     @contextmanager
-    def fused(self) -> Iterator[None]:
-        """Within the context, compute the layer with fewer operators, if it is of a kind that allows this."""
-        layer = self._layer
-        name = self._adapter_name
-        if type(layer).__name__ not in _CALL_VARIANTS or not isinstance(layer.lora_dropout[name], nn.Identity):
-            yield
-            return
-        layer.lora_variant[name] = FusedCore(self._into, self._out, self._frozen, self.parameter, self._observe)
-        self._is_fused = True
-        layer.cast_input_dtype_enabled = False  # or PEFT would copy the input to float32
+    def replaced_by(self, variant: Any) -> Iterator[None]:
+        """Within the context, let this PEFT `LoraVariant` compute the slice, the remainder and the core."""
+        self.layer.lora_variant[self.adapter_name] = variant
         try:
             yield
         finally:
-            del layer.lora_variant[name]
-            self._is_fused = False
-            layer.cast_input_dtype_enabled = True
+            del self.layer.lora_variant[self.adapter_name]
 
     def __call__(self, _: nn.Module, inputs: tuple[torch.Tensor, ...], output: torch.Tensor) -> torch.Tensor:
         """Add the remainder and the core term, at the cost of one more small product than the remainder needs."""
-        if self._is_fused or self._layer.disable_adapters or self._adapter_name not in self._layer.active_adapters:
+        layer = self.layer
+        name = self.adapter_name
+        if name in layer.lora_variant or layer.disable_adapters or name not in layer.active_adapters:
             return output
-        if self._into.device != inputs[0].device:  # a custom training script has moved the model
+        if self.strengths.device != inputs[0].device:  # a custom training script has moved the model
             device = inputs[0].device
-            self._into, self._out, self._frozen = (each.to(device) for each in (self._into, self._out, self._frozen))
-        shared = functional.linear(inputs[0].to(self._into.dtype), self._into)
+            self.strengths = self.strengths.to(device)
+            self.bases = self.bases[0].to(device), self.bases[1].to(device)
+        into, out = self.bases
+        shared = functional.linear(inputs[0].to(into.dtype), into)
         hidden = self._mixed(shared)
         if self._observe is not None and hidden.requires_grad:
             hidden.register_hook(partial(self._observe, shared.detach()))  # type: ignore[no-untyped-call]
-        return add_product(output, hidden, self._out)
+        return add_product(output, hidden, out)
 
     def _mixed(self, shared: torch.Tensor) -> torch.Tensor:
         """Apply the remainder's strengths and the core. In float16, the core's gradient would overflow."""
+        mixing = torch.add(self.strengths, self.parameter, alpha=Recipe.core_step)
         if shared.dtype != torch.float16:
-            return functional.linear(shared, self._frozen + self.effective_core.to(self._frozen.dtype))
+            return functional.linear(shared, mixing.to(shared.dtype))
         with torch.autocast(shared.device.type, enabled=False):
-            return functional.linear(shared.float(), self._frozen.float() + self.effective_core).half()
-
-
-@contextmanager
-def fused_cores(added: Iterable[Removable]) -> Iterator[None]:
-    """Fuse the layers that have a core matrix within the context. The model must not be moved or merged in it."""
-    with ExitStack() as stack:
-        for each in added:
-            if isinstance(each, CoreBeside):
-                stack.enter_context(each.fused())
-        yield
+            return functional.linear(shared.float(), mixing).half()
 
 
 def place_core(layer: Any, rank: int, device: torch.device) -> torch.Tensor:

@@ -141,7 +141,7 @@ class CachedActivationCollator:
     def __init__(
         self, model: AdaptedModel, collator: Collator, kept: CachedActivations, *, skip_padding: bool = False
     ) -> None:
-        self.tokenizer = getattr(collator, "tokenizer", None)  # required by trl
+        self.tokenizer = getattr(collator, "tokenizer", None)
         self._collator = collator
         self._kept = kept
         _CacheHooks(model, skip_padding=skip_padding)

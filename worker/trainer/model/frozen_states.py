@@ -93,20 +93,28 @@ class FrozenStates:
                 yield from decoder(input_ids=tokens, use_cache=False).last_hidden_state
 
     def _stored(self, inputs: Mapping[str, Any]) -> torch.Tensor | None:
-        """Return the states of a batch of stored texts with padding on the right, [texts, tokens, hidden]."""
+        """Return the states of stored texts, which are packed or have padding on the right, [rows, tokens, hidden]."""
         tokens = inputs.get("input_ids")
-        mask = inputs.get("attention_mask")
-        if tokens is None or inputs.get("position_ids") is not None or inputs.get("use_cache"):
+        if tokens is None or inputs.get("use_cache") or (texts := _texts_in(inputs)) is None:
             return None
-        mask = torch.ones_like(tokens) if mask is None else mask
-        if mask.diff().gt(0).any():
-            return None
-        states = torch.zeros(*tokens.shape, self._base.config.hidden_size, dtype=self._dtype)
-        for own, row, length in zip(states, tokens.tolist(), mask.sum(dim=1).tolist(), strict=True):
-            text = tuple(row[:length])
+        states = torch.zeros(tokens.numel(), self._base.config.hidden_size, dtype=self._dtype)
+        for indices in texts:
+            text = tuple(tokens.flatten()[indices].tolist())
             place = bisect_left(self._texts, text)
-            if place == len(self._texts) or self._texts[place][:length] != text:
+            if place == len(self._texts) or self._texts[place][: len(text)] != text:
                 return None
             table, rows = self._rows[self._texts[place]]
-            own[:length] = table[rows[:length]]
-        return states
+            states[indices] = table[rows[: len(text)]]
+        return states.view(*tokens.shape, -1)
+
+
+def _texts_in(inputs: Mapping[str, Any]) -> list[torch.Tensor] | None:
+    """Return the indices of each text in the flattened batch, or None for a batch of another form."""
+    if packing := inputs.get("packing"):
+        return list(map(torch.from_numpy, packing.texts))
+    tokens = inputs["input_ids"]
+    mask = inputs.get("attention_mask")
+    mask = torch.ones_like(tokens) if mask is None else mask
+    if inputs.get("position_ids") is not None or mask.diff().gt(0).any():
+        return None
+    return [row * tokens.shape[1] + torch.arange(length) for row, length in enumerate(mask.sum(dim=1).tolist())]

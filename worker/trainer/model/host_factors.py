@@ -22,9 +22,9 @@ class HostFactor(nn.Linear):
         """Multiply on the input's device."""
         kind = input.device.type
         dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else input.dtype
-        return functional.linear(input, self.copy_on(input.device, dtype))
+        return functional.linear(input, self._copy_on(input.device, dtype))
 
-    def copy_on(self, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
+    def _copy_on(self, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
         """Return the weight on this device. Outside training the copy is kept, as every generated token needs it."""
         if torch.is_grad_enabled():
             self._kept = None
@@ -32,8 +32,3 @@ class HostFactor(nn.Linear):
         if self._kept is None or (self._kept[0], self._kept[1].dtype) != (self.weight._version, dtype):
             self._kept = self.weight._version, self.weight.to(device, dtype)
         return self._kept[1]
-
-
-def weight_for(factor: nn.Linear, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
-    """Return a factor's weight for a product on this device. Only a copy from main memory is converted to `dtype`."""
-    return factor.copy_on(device, dtype) if isinstance(factor, HostFactor) else factor.weight

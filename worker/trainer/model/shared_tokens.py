@@ -14,6 +14,7 @@ from torch import nn
 from transformers import Cache
 
 from raflora.worker.trainer.model.needed_tokens import DECODERS, per_token_modules
+from raflora.worker.trainer.model.packing import has_dropout
 from raflora.worker.trainer.modes import computing_device
 
 _MIN_WIDTH = 128  # a narrower model's products are too cheap to be worth skipping
@@ -46,11 +47,10 @@ def can_share(base: Any) -> bool:
     config = base.config
     if config.model_type not in DECODERS or config.hidden_size < _MIN_WIDTH or not getattr(config, "is_causal", True):
         return False
-    if config.attention_dropout or computing_device(base).type != "cpu":
+    if has_dropout(base) or computing_device(base).type != "cpu":
         return False
     return not any(
-        (isinstance(module, nn.Dropout) and module.p > 0)
-        or getattr(module, "gradient_checkpointing", False)
+        getattr(module, "gradient_checkpointing", False)
         or "forward" in vars(module)  # it skips tokens already, or moves between devices
         for module in base.base_model.modules()
     )

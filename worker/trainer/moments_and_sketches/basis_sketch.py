@@ -23,7 +23,8 @@ from raflora.worker.trainer.moments_and_sketches.input_moments import counted_di
 from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.time_limit import StopInTime
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 
 _MAX_EXAMPLES = 256  # the leading directions hardly change with more
 

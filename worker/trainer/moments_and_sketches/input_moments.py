@@ -16,7 +16,7 @@ from raflora.worker.trainer.model.core_with_slice import CoreBeside
 from raflora.worker.trainer.moments_and_sketches.whitening import InputWhitening
 from raflora.worker.trainer.progress import Report
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
-from raflora.worker.trainer.training import TrainingOptions, WorkOutcome
+from raflora.worker.trainer.training_options import TrainingOptions, WorkOutcome
 
 
 class InputMoments:

@@ -1,33 +1,22 @@
 """The training step of `training.optimizer = "muon"`: Muon for lora_A, lora_B and the core matrix of every layer.
 
 common/recipe/adapter_steps.py has the sizes of the steps. The only state is one momentum per value, half of AdamW's.
-The Trainer's own optimizer keeps the learning rate's schedule, and trains any other parameters.
 """
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from math import sqrt
 from typing import Any
 
 import torch
-from peft.tuners.lora import LoraLayer
-from transformers import TrainerCallback, TrainerState, TrainingArguments
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.adapter_steps import MatrixKind, Role, matrix_step
-from raflora.worker.trainer.attributes import with_callback
-from raflora.worker.trainer.checkpoints import Resumable
-from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.model.core_with_slice import bases_of, core_of
-from raflora.worker.trainer.optim.drift_correction import corrected_drift
 from raflora.worker.trainer.optim.kept_momentum import (
-    KeptMomentum,
     LayerMomentum,
-    encode_momentum,
     projected,
-    restore_momentum,
 )
 from raflora.worker.trainer.optim.muon import orthogonalized
 from raflora.worker.trainer.optim.weight_scale import WeightScale, scale_without_records
@@ -44,30 +33,31 @@ class _Batch:
     velocity: torch.Tensor  # beside the parameters, which may be in main memory
 
 
-class AdapterMuon(TrainerCallback):
-    """Moves the matrices of these PEFT layers before each step of the Trainer's optimizer."""
+class AdapterMuon(torch.optim.Optimizer):
+    """Muon for the matrices of these PEFT layers. Its group holds the round's `total_steps` beside the rate."""
 
-    def __init__(self, layers: Sequence[Any], plan: TrainingPlan, scale: WeightScale) -> None:
+    def __init__(self, layers: Sequence[Any], plan: TrainingPlan, scale: WeightScale, device: torch.device) -> None:
+        self._batches = list(_batches_of(layers))
+        parameters = [parameter for batch in self._batches for parameter in batch.parameters]
+        super().__init__([{"params": parameters}], {"lr": plan.learning_rate, "total_steps": 1})
         self._plan = plan
         self._num_layers = len(layers)
-        self._batches = list(_batches_of(layers))
+        self._device = device
         self._measurement = scale
         self._scale = 0.0
 
     @torch.no_grad()
-    def on_pre_optimizer_step(self, args: TrainingArguments, state: TrainerState, *_: Any, **given: Any) -> None:
-        """Take the step, and remove the gradients, so that the Trainer's optimizer skips these parameters."""
+    def step(self, closure: Any = None) -> None:  # type: ignore[override] # noqa: ARG002 # it needs no loss
+        """Take a step, whose length does not depend on the gradient's."""
         plan = self._plan
+        (group,) = self.param_groups
         self._scale = self._scale or self._measurement.result()
-        rate = float(given["optimizer"].param_groups[0].get("lr", plan.learning_rate) or 0.0)
         for batch in self._batches:
-            step = matrix_step(plan.recipe, batch.kind, state.max_steps, self._scale, self._num_layers)
+            step = matrix_step(plan.recipe, batch.kind, group["total_steps"], self._scale, self._num_layers)
             parameters = list(batch.parameters)
             if plan.weight_decay:
-                torch._foreach_mul_(parameters, 1 - rate * plan.weight_decay)
-            torch._foreach_sub_(parameters, list(self._directions(batch, args.device)), alpha=rate * step)
-            for parameter in parameters:
-                parameter.grad = None
+                torch._foreach_mul_(parameters, 1 - group["lr"] * plan.weight_decay)
+            torch._foreach_sub_(parameters, list(self._directions(batch)), alpha=group["lr"] * step)
 
     def snapshot(self) -> dict[str, torch.Tensor]:
         """See Resumable."""
@@ -90,7 +80,7 @@ class AdapterMuon(TrainerCallback):
                 inputs, outputs = bases_of(layer) or (matrices[Role.LORA_A], matrices[Role.LORA_B])
                 yield LayerMomentum(trained, projected(inputs, recipe), projected(outputs.T, recipe))
 
-    def _directions(self, batch: _Batch, device: torch.device) -> torch.Tensor:
+    def _directions(self, batch: _Batch) -> torch.Tensor:
         """Return the orthogonalized Nesterov momentum, or zero where a gradient is missing or has overflowed."""
         momentum = self._plan.recipe.muon_momentum
         gradients = torch.stack([torch.zeros_like(p) if p.grad is None else p.grad for p in batch.parameters]).float()
@@ -101,29 +91,9 @@ class AdapterMuon(TrainerCallback):
         gradients.add_(batch.velocity, alpha=momentum).mul_(is_usable)
         is_tall = batch.kind.role is Role.LORA_B
         if gradients.device.type == "cpu":  # offloaded factors leave the matrix products to the GPU
-            gradients = gradients.to(device)
+            gradients = gradients.to(self._device)
         wide = orthogonalized(gradients.mT if is_tall else gradients, int(self._plan.recipe.orthogonalizations))
         return (wide.mT.contiguous() if is_tall else wide).to(batch.velocity.device)
-
-
-@contextmanager
-def muon_for_adapter(
-    trainer: Any, model: torch.nn.Module, plan: TrainingPlan, group: Group, kept: KeptMomentum | None
-) -> Iterator[list[Resumable]]:
-    """Within the context, make the Trainer take these steps. Yields the parts that a checkpoint must hold."""
-    layers = [module for module in model.modules() if isinstance(module, LoraLayer)]
-    scale = WeightScale(layers, group)
-    try:
-        muon = AdapterMuon(layers, plan, scale)
-        momentum = list(muon.by_layer(layers)) if kept else []
-        if kept and kept.earlier:
-            restore_momentum(momentum, kept.earlier, plan.recipe)
-        with with_callback(trainer, muon), corrected_drift(trainer, model) as drift:
-            yield [muon, drift]
-        if kept:
-            kept.latest = encode_momentum(momentum)
-    finally:
-        scale.remove_hooks()
 
 
 def adamw_shares(

@@ -1,57 +1,119 @@
-"""The training step of recipes 1 to 4: Muon for the core matrices, clipping, AdamW for the slice, and drift correction.
+"""Muon for the core matrices that are trained with a slice: momentum, orthogonalized by Newton-Schulz iterations.
 
-transformers' Trainer runs the forward and backward passes and owns AdamW. `CoreStep` and `DriftCorrection` do the rest,
-in callbacks around AdamW's step. Without core matrices or Muon, the Trainer takes its own step.
+A step changes every singular direction of a core's gradient by about the same amount, so the weak directions learn as
+fast as the strong ones. common/recipe/step_size.py has its size. The slope there is the sum of <G, O> over the cores,
+for the gradient G and the orthogonalized momentum O: the fall of the loss per unit step.
 """
 
-from typing import Any
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Protocol
 
 import torch
-from transformers import TrainerCallback, TrainerState, TrainingArguments
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.step_size import scheduled_factors
-from raflora.worker.trainer.optim.muon import Muon
+from raflora.common.recipe.families import layer_factor
+from raflora.common.recipe.step_size import StepFactors, max_slope, scheduled_factors, step_size
+from raflora.worker.trainer.checkpoint_files import Resumable
+from raflora.worker.trainer.optim.muon import orthogonalized
 
 
-class CoreStep(TrainerCallback):
-    """One optimizer step of a Trainer whose model has core matrices."""
+class Whitening(Resumable, Protocol):
+    """A source of matrices by which Muon multiplies each core's momentum, before and after it orthogonalizes it."""
 
-    def __init__(self, trainer: Any, plan: TrainingPlan, muon: Muon, *, rate: float) -> None:
-        """`rate` is the share of the Trainer's learning rate at which the slice is trained."""
-        self._trainer = trainer
+    def for_next_step(self, cores: Sequence[torch.Tensor], is_finite: torch.Tensor) -> torch.Tensor:
+        """Return [cores, rank, rank]."""
+
+
+@dataclass(frozen=True)
+class Damping:
+    """The rules that shorten all steps, the slice's too, as the loss falls."""
+
+    # A site with one class always gains from moving every input toward that class, and would never yield to the sites
+    # that this harms. Below this loss, the steps and the largest slope therefore shrink with it. 0: they do not.
+    full_loss: float = 0.0
+    # A squared error grows without bound when a step overshoots, and a ridge head leaves little of it. The fall that
+    # the slope predicts is therefore at most the loss, as with a Polyak step.
+    is_squared_error: bool = False
+
+    @property
+    def needs_loss(self) -> bool:
+        """Whether any rule applies. Reading the loss waits for the GPU."""
+        return bool(self.full_loss or self.is_squared_error)
+
+
+class CoreMuon(torch.optim.Optimizer):
+    """Muon with Nesterov momentum and a bounded slope, for square matrices of one size."""
+
+    def __init__(
+        self,
+        cores: Mapping[str, torch.Tensor],
+        plan: TrainingPlan,
+        damping: Damping,
+        whitening: Whitening | None = None,
+    ) -> None:
+        """Optimize these parameters, by name. Each holds its core matrix divided by `Recipe.core_step`."""
+        super().__init__(cores.values(), {})
+        first = next(iter(cores.values()))
+        self.damping = 1.0  # by which the last step was shortened
+        self._cores = list(cores.values())
         self._plan = plan
-        self._muon = muon
-        self._rate = rate
-        self._training_step = trainer.training_step
-        self._losses: list[torch.Tensor] = []  # each micro-batch's share of the batch's loss
-        self._scheduled: list[tuple[dict[str, Any], float]] = []  # AdamW's groups and their own learning rates
+        self._recipe = plan.recipe
+        self._damping = damping
+        self._whitening = whitening
+        self._max_slope = max_slope(plan.recipe, len(cores), is_whitened=whitening is not None)
+        self._layer_factors = first.new_tensor([layer_factor(name) for name in cores])[:, None, None]
+        self._velocity = first.new_zeros(len(cores), *first.shape)
+        self._slope = first.new_zeros(())
+        self._loss = 0.0
 
-    def training_step(self, *arguments: Any, **named: Any) -> torch.Tensor:
-        """Run the Trainer's forward and backward pass over one micro-batch, and keep its loss."""
-        self._losses.append(self._training_step(*arguments, **named))
-        return self._losses[-1]
+    def step(self, closure: Any = None) -> None:  # type: ignore[override] # the loss is not returned
+        """Step from the unclipped gradients, whose loss `closure` returns. The group says how many steps are `done`."""
+        recipe = self._recipe
+        (group,) = self.param_groups
+        whitens = self._whitening is not None
+        scheduled = scheduled_factors(self._plan, group["done"], group["total_steps"], whitens=whitens)
+        found = [torch.zeros_like(core) if core.grad is None else core.grad for core in self._cores]
+        gradients = torch.stack([each.to(self._velocity.device) for each in found]) / recipe.core_step
+        is_finite = gradients.isfinite().all()  # in float16, a step that overflowed is skipped
+        gradients = torch.where(is_finite, gradients, 0.0)
+        self._velocity.mul_(recipe.muon_momentum).add_(gradients)
+        directions = self._directions(gradients.add(self._velocity, alpha=recipe.muon_momentum), is_finite)
+        self._slope = torch.maximum(recipe.slope_decay * self._slope, (gradients * directions).sum())
+        if self._damping.needs_loss:
+            self._loss = max(recipe.slope_decay * self._loss, closure())
+        # Orthogonalized momentum does not fade, so a layer that was skipped, as by LayerDrop, would keep moving.
+        has_gradient = gradients.any(dim=(1, 2), keepdim=True)
+        factors = replace(self._adapted(scheduled), layer=self._layer_factors * has_gradient)
+        directions *= step_size(factors) / recipe.core_step
+        cores = [core.detach() for core in self._cores]
+        torch._foreach_sub_(cores, [step.to(core.device) for core, step in zip(cores, directions, strict=True)])
+        self.damping = factors.damping
 
-    def on_pre_optimizer_step(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:  # noqa: ARG002
-        """Begin the step. The Trainer has already divided the gradients by any float16 loss scale."""
-        # 1. Muon moves the cores. It reads the slope from the gradients, so they are not clipped yet.
-        factors = scheduled_factors(self._plan, state.global_step, state.max_steps, whitens=self._muon.whitens)
-        kept = self._muon.step(factors, lambda: float(torch.stack(self._losses).sum()))
-        self._losses.clear()
+    def snapshot(self) -> dict[str, torch.Tensor]:
+        """See Resumable."""
+        loss = torch.tensor(self._loss, dtype=torch.float64)
+        return {"muon/velocity": self._velocity, "muon/slope": self._slope, "muon/loss": loss}
 
-        # 2. All gradients are clipped together. The cores' are then removed, so that AdamW skips them.
-        if self._plan.max_grad_norm > 0:
-            torch.nn.utils.clip_grad_norm_(self._trainer.model.parameters(), self._plan.max_grad_norm)
-        self._muon.zero_grad()
+    def restore(self, saved: Mapping[str, torch.Tensor]) -> None:
+        """See Resumable."""
+        self._velocity.copy_(saved["muon/velocity"])
+        self._slope.copy_(saved["muon/slope"])
+        self._loss = float(saved["muon/loss"])
 
-        # 3. The Trainer's AdamW moves the slice next, damped as much as Muon's step was.
-        share = kept * self._rate
-        groups = self._trainer.optimizer.param_groups if share != 1 else ()  # a user's optimizer may have no rate
-        self._scheduled = [(group, group["lr"]) for group in groups]
-        for group, rate in self._scheduled:
-            group["lr"] = rate * share
+    def _directions(self, momentum: torch.Tensor, is_finite: torch.Tensor) -> torch.Tensor:
+        if self._whitening is None:
+            return orthogonalized(momentum)
+        whitening = self._whitening.for_next_step(self._cores, is_finite)
+        return orthogonalized(momentum @ whitening.mT) @ whitening
 
-    def on_optimizer_step(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:  # noqa: ARG002
-        """End the step."""
-        for group, rate in self._scheduled:
-            group["lr"] = rate
+    def _adapted(self, scheduled: StepFactors) -> StepFactors:
+        """Add the two factors that depend on the data."""
+        slope = self._slope
+        kept = min(1.0, self._loss / self._damping.full_loss) if self._damping.full_loss else 1.0
+        if_steep = kept * self._max_slope / slope.clamp(min=1e-20)
+        share = torch.minimum(if_steep, slope / self._recipe.min_slope).clamp(max=1)
+        if self._damping.is_squared_error:
+            predicted_fall = float(step_size(scheduled) * share * slope)
+            kept *= min(1.0, self._loss / max(predicted_fall, 1e-20))
+        return replace(scheduled, damping=kept, slope=share)

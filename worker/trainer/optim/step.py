@@ -1,64 +1,86 @@
-"""The choice of a round's training step, between two kinds of Muon.
+"""Muon's part of a round's steps, which the loop and a user's Trainer share. There are two kinds of Muon:
 
-- adapter_muon.py, that of recipe 5: Muon moves lora_A, lora_B and the core matrix of every layer.
-- core_muon.py, the default of other tasks: Muon moves the core matrices, and AdamW the slice.
-
-Both work in callbacks of transformers' Trainer, which runs the forward and backward passes and owns AdamW.
+- adapter_muon.py, that of recipe 5, moves lora_A, lora_B and the core matrix of every layer.
+- core_muon.py, the default of other tasks, moves the core matrices, and leaves the slice to another optimizer.
 """
 
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
 
 import torch
+from peft.tuners.lora import LoraLayer
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.rules import slice_rate
-from raflora.worker.trainer.attributes import override_attributes, with_callback
-from raflora.worker.trainer.checkpoints import Resumable
+from raflora.worker.trainer.checkpoint_files import Resumable
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
-from raflora.worker.trainer.model.core_with_slice import named_cores
-from raflora.worker.trainer.optim.adapter_muon import muon_for_adapter
-from raflora.worker.trainer.optim.core_muon import CoreStep
-from raflora.worker.trainer.optim.drift_correction import corrected_drift
-from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
-from raflora.worker.trainer.optim.muon import Damping, Muon, Whitening
+from raflora.worker.trainer.model.core_with_slice import core_drifts, named_cores
+from raflora.worker.trainer.modes import computing_device
+from raflora.worker.trainer.optim.adapter_muon import AdapterMuon
+from raflora.worker.trainer.optim.core_muon import CoreMuon, Damping, Whitening
+from raflora.worker.trainer.optim.drift_correction import DriftCorrection
+from raflora.worker.trainer.optim.kept_momentum import KeptMomentum, encode_momentum, restore_momentum
+from raflora.worker.trainer.optim.weight_scale import WeightScale
 
 
 @dataclass(frozen=True)
 class StepOptions:
-    """What the steps need besides the plan. The first two fields are for `muon_for_adapter`, the rest for the other."""
+    """What the steps need besides the plan. The first two fields are for AdapterMuon, the rest for CoreMuon."""
 
     group: Group = SINGLE_PROCESS
     momentum: KeptMomentum | None = None
-    full_loss: float = 0.0  # see Damping, also for the next
-    is_squared_error: bool = False
-    whitening: Whitening | None = None
-    slows_slice: bool = False  # otherwise the Trainer's learning rate is already that of the slice
+    damping: Damping = field(default_factory=Damping)
+    whitening: Whitening | None = None  # it is checkpointed even if the plan does not use it
+    slows_slice: bool = False  # otherwise the learning rate is already that of the slice
 
 
-def muon_steps(
-    trainer: Any, model: torch.nn.Module, plan: TrainingPlan, options: StepOptions
-) -> AbstractContextManager[list[Resumable]]:
-    """Return a context in which the Trainer takes the plan's steps. It yields the parts that a checkpoint must hold."""
-    if plan.uses_adapter_muon:
-        return muon_for_adapter(trainer, model, plan, options.group, options.momentum)
-    return _core_steps(trainer, model, plan, options) if plan.muon_step and named_cores(model) else nullcontext([])
+class MuonSteps:
+    """The steps of one optimizer, or of none if the plan leaves all parameters to AdamW."""
+
+    def __init__(
+        self, optimizer: torch.optim.Optimizer | None, drift: DriftCorrection, options: StepOptions, slice_share: float
+    ) -> None:
+        self.optimizer = optimizer
+        self.parameters = {each for group in getattr(optimizer, "param_groups", ()) for each in group["params"]}
+        self.parts = [each for each in (optimizer, drift, options.whitening) if isinstance(each, Resumable)]
+        self._drift = drift
+        self._slice_share = slice_share
+
+    def step(self, done: int, total_steps: int, rate: float, loss: Callable[[], float]) -> float:
+        """Move the matrices by their unclipped gradients. Return the share of `rate` for all other parameters."""
+        if self.optimizer is None:
+            return 1.0
+        for group in self.optimizer.param_groups:
+            group.update(lr=rate, done=done, total_steps=total_steps)
+        self.optimizer.step(loss)
+        return self._slice_share * self.optimizer.damping if isinstance(self.optimizer, CoreMuon) else 1.0
+
+    def correct_drift(self, total_steps: int) -> None:
+        """Add one step's part of the drift, after all optimizers have stepped."""
+        self._drift.add(1.0 / total_steps)
 
 
 @contextmanager
-def _core_steps(
-    trainer: Any, model: torch.nn.Module, plan: TrainingPlan, options: StepOptions
-) -> Iterator[list[Resumable]]:
-    damping = Damping(options.full_loss, options.is_squared_error)
-    muon = Muon(named_cores(model), plan.recipe, damping, options.whitening)
-    rate = slice_rate(plan.recipe, corrects_drift=plan.corrects_drift) if options.slows_slice else 1.0
-    step = CoreStep(trainer, plan, muon, rate=rate)
-    with (
-        with_callback(trainer, step),
-        corrected_drift(trainer, model) as drift,
-        override_attributes(trainer, {"training_step": step.training_step}),
-        override_attributes(trainer.args, {"max_grad_norm": 0.0}),  # the step clips
-    ):
-        yield [muon, drift]
+def muon_steps(model: torch.nn.Module, plan: TrainingPlan, options: StepOptions) -> Iterator[MuonSteps]:
+    """Yield the plan's steps. At the end, the drift is removed again, and the momentum is left for the next round."""
+    layers = [module for module in model.modules() if isinstance(module, LoraLayer)]
+    cores = named_cores(model)
+    with ExitStack() as stack:
+        optimizer: torch.optim.Optimizer | None = None
+        if plan.uses_adapter_muon:
+            scale = WeightScale(layers, options.group)
+            stack.callback(scale.remove_hooks)
+            optimizer = AdapterMuon(layers, plan, scale, computing_device(model))
+        elif plan.muon_step and cores:
+            optimizer = CoreMuon(cores, plan, options.damping, options.whitening if plan.uses_moments else None)
+        kept = options.momentum
+        momentum = list(optimizer.by_layer(layers)) if kept and isinstance(optimizer, AdapterMuon) else []
+        if kept and kept.earlier and momentum:
+            restore_momentum(momentum, kept.earlier, plan.recipe)
+        drift = DriftCorrection(cores.values(), core_drifts(model) if optimizer else [])
+        stack.callback(drift.undo)
+        share = slice_rate(plan.recipe, corrects_drift=plan.corrects_drift) if options.slows_slice else 1.0
+        yield MuonSteps(optimizer, drift, options, share)
+        if kept and momentum:
+            kept.latest = encode_momentum(momentum)

@@ -5,7 +5,7 @@ weights are quantized, or sharded at all other times, and it reads no record.
 """
 
 from collections.abc import Iterable, Sequence
-from functools import partial
+from functools import cache, partial
 from math import exp, inf, log
 from typing import Any
 
@@ -21,7 +21,7 @@ class WeightScale:
 
     def __init__(self, layers: Sequence[Any], group: Group) -> None:
         self._group = group
-        self._lengths: dict[torch.nn.Module, float] = {}
+        self._norms: dict[torch.nn.Module, torch.Tensor] = {}
         self._hooks = [
             # DeepSpeed's own hook releases the weights.
             layer.get_base_layer().register_forward_hook(partial(self._measure, layer.in_features), prepend=True)
@@ -31,7 +31,7 @@ class WeightScale:
     def result(self) -> float:
         """Return the scale after a forward pass. All processes of the group call this, and get the same value."""
         self.remove_hooks()
-        logarithms = _logarithms(self._lengths.values())
+        logarithms = _logarithms(self._norms.values())
         sums = torch.tensor([sum(logarithms), len(logarithms)], dtype=torch.float64)
         self._group.agree()
         self._group.add_up(sums)
@@ -44,23 +44,33 @@ class WeightScale:
             hook.remove()
 
     def _measure(self, width: int, layer: torch.nn.Module, inputs: Sequence[torch.Tensor], _: object) -> None:
-        if layer not in self._lengths:
-            self._lengths[layer] = _length_of(layer, width, like=inputs[0])
+        if layer not in self._norms:
+            self._norms[layer] = _norms_of(layer, width, like=inputs[0])
 
 
 def scale_without_records(layers: Sequence[Any], like: torch.Tensor) -> float:
     """Return the scale over all of these PEFT layers, which must not be sharded. `like` has the inputs' type."""
-    logarithms = _logarithms(_length_of(layer.get_base_layer(), layer.in_features, like=like) for layer in layers)
+    logarithms = _logarithms(_norms_of(layer.get_base_layer(), layer.in_features, like=like) for layer in layers)
     return exp(sum(logarithms) / max(1, len(logarithms)))
 
 
 @torch.no_grad()
-def _length_of(layer: torch.nn.Module, width: int, *, like: torch.Tensor) -> float:
-    vectors = torch.randn(_INPUTS, width, generator=torch.Generator().manual_seed(0), device="cpu")
-    outputs = layer.forward(torch.cat([vectors, -vectors]).to(like)).float()
+def _norms_of(layer: torch.nn.Module, width: int, *, like: torch.Tensor) -> torch.Tensor:
+    vectors, length = _random_inputs(width, like.device, like.dtype)
+    outputs = layer.forward(vectors).float()
     without_bias = (outputs[:_INPUTS] - outputs[_INPUTS:]) / 2
-    return float(without_bias.norm()) / float(vectors.norm())
+    return torch.stack([without_bias.norm(), length])
 
 
-def _logarithms(lengths: Iterable[float]) -> list[float]:
+@cache
+def _random_inputs(width: int, device: torch.device, dtype: torch.dtype) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return vectors followed by their negatives, and the former's norm."""
+    vectors = torch.randn(_INPUTS, width, generator=torch.Generator().manual_seed(0), device="cpu")
+    return torch.cat([vectors, -vectors]).to(device, dtype), vectors.norm().to(device)
+
+
+def _logarithms(norms: Iterable[torch.Tensor]) -> list[float]:
+    """The norms of all layers' outputs and inputs are read together, so that a GPU is waited for only once."""
+    pairs = list(norms)
+    lengths = [of_outputs / of_inputs for of_outputs, of_inputs in torch.stack(pairs).tolist()] if pairs else []
     return [log(length) for length in lengths if 0 < length < inf]

@@ -28,7 +28,8 @@ from raflora.worker.trainer.out_of_memory import MicroBatch
 from raflora.worker.trainer.self_test.models import BATCH_SIZE, CLASSIFIER, LANGUAGE, batch_for, drift_for, write_start
 from raflora.worker.trainer.self_test.references import first_adapter_step, first_muon_step, gradient_sum
 from raflora.worker.trainer.tasks.task import Collator
-from raflora.worker.trainer.training import TrainingOptions, train
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import ModelOrder, Privacy
 
 _STEPS = 6  # float16 may skip its first steps while it finds a loss scale

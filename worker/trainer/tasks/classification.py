@@ -33,6 +33,7 @@ from raflora.worker.data.site.summary import TextLengths
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.features import collate_features
 from raflora.worker.trainer.tasks.image_scaling import scale_to
+from raflora.worker.trainer.tasks.objectives import ExampleObjective, Objective
 from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.record_scores import RecordScores
 from raflora.worker.trainer.tasks.task import (
@@ -47,7 +48,6 @@ from raflora.worker.trainer.tasks.task import (
     pad_with_eos,
     tokenizer_in,
 )
-from raflora.worker.trainer.tasks.trainers import ExactTrainer
 
 
 class HeadTask(Protocol):
@@ -63,7 +63,7 @@ class HeadTask(Protocol):
 class ScoredTask(ABC):
     """The base class of a task type that has a loss and a score for each record."""
 
-    trainer_class: Any  # an ExampleLossTrainer
+    objective: ExampleObjective
     evaluation_batch = 64
     labels: tuple[str, ...] = ()
 
@@ -82,14 +82,13 @@ class ScoredTask(ABC):
 
     def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
         """See TaskType."""
-        losses: torch.Tensor = self.trainer_class.losses(live, inputs)[0]
-        return losses
+        return self.objective.losses(live, inputs)[0]
 
 
 class _Classification:
     """The base class of the classification tasks."""
 
-    trainer_class = ExactTrainer
+    objective = Objective()
     evaluation_batch = 64
 
     def metrics(self, prediction: EvalPrediction) -> dict[str, float]:

@@ -12,23 +12,22 @@ from raflora.common.reports.combined_metrics import LABELS_PER_RECORD
 from raflora.common.reports.counting import THRESHOLD, UNKNOWN, Probabilities, count_label_sets, sigmoid
 from raflora.common.reports.counts import ClassCounts, CountLimits
 from raflora.worker.trainer.tasks.classification import ImageInput, ScoredTask, TextInput
+from raflora.worker.trainer.tasks.objectives import Batch, ExampleObjective
 from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.record_scores import RecordScores, match_scores
-from raflora.worker.trainer.tasks.trainers import ExampleLossTrainer
 
 
-class _MultiLabelTrainer(ExampleLossTrainer):
-    @staticmethod
-    def losses(live: Any, inputs: Any) -> tuple[torch.Tensor, torch.Tensor]:
+class _BinaryCrossEntropy(ExampleObjective):
+    def losses(self, live: Any, batch: Batch) -> tuple[torch.Tensor, torch.Tensor]:
         # A sum, because a mean would shrink the gradient with the number of labels, of which few apply to a record.
-        logits = live(**{name: value for name, value in inputs.items() if name != "labels"}).logits.float()
-        labels = inputs["labels"]
+        logits = live(**{name: value for name, value in batch.items() if name != "labels"}).logits.float()
+        labels = batch["labels"]
         losses = functional.binary_cross_entropy_with_logits(logits, labels.clamp(min=0), reduction="none")
         return (losses * (labels != UNKNOWN)).sum(1), logits
 
 
 class _MultiLabel(ScoredTask):
-    trainer_class = _MultiLabelTrainer
+    objective = _BinaryCrossEntropy()
 
     def metrics(self, prediction: EvalPrediction) -> dict[str, float]:
         """Return the micro-F1 and its weight in a sum over sites. Macro-F1 and AUROC follow from `counts`."""

@@ -37,13 +37,14 @@ from raflora.worker.readers.spool import spooled
 from raflora.worker.trainer.modes import adapters_off
 from raflora.worker.trainer.tasks.classification import ScoredTask
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel, LanguagePreparation, Tally
-from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator, text_log_probs
+from raflora.worker.trainer.tasks.language.logit_tiles import text_log_probs
+from raflora.worker.trainer.tasks.language.objective import LanguageCollator
+from raflora.worker.trainer.tasks.objectives import Batch, ExampleObjective
 from raflora.worker.trainer.tasks.record_scores import RecordScores
 from raflora.worker.trainer.tasks.task import ModelError, Preparation
-from raflora.worker.trainer.tasks.trainers import ExampleLossTrainer
 
 BETA = 0.1
-_TARGETS = "token_labels"  # of both texts; `labels` has one entry per record, by which the Trainer counts them
+_TARGETS = "token_labels"  # of both texts; `labels` has one entry per record, by which they are counted
 _SPEAKER = re.compile(r"(?:^|\n\n)(Human|Assistant):")  # the turns of hh-rlhf
 _ANSWER_MARK = "\n\nAssistant:"
 _LAST_WORD = re.compile(r"\S*\s*")  # in a reversed text, with the space before it
@@ -57,20 +58,20 @@ def chosen_in(example: Example) -> Example:
     return {"input_ids": example["input_ids"][:end], "labels": example[_TARGETS][:end]}
 
 
-class _PreferenceTrainer(ExampleLossTrainer):
-    @staticmethod
-    def losses(live: Any, inputs: Any) -> tuple[torch.Tensor, torch.Tensor]:
+class _PreferenceLoss(ExampleObjective):
+    def __init__(self, *, separates_sides: bool) -> None:
+        self._separates_sides = separates_sides  # for DP-SGD, which needs one row per record in each pass
+
+    def losses(self, live: Any, batch: Batch) -> tuple[torch.Tensor, torch.Tensor]:
         """Return each record's loss and reward margin."""
-        texts = {**inputs, "labels": inputs[_TARGETS]}
-        whole = getattr(live, "whole", live)
+        texts = {**batch, "labels": batch[_TARGETS]}
 
         def log_probs(rows: slice = slice(None)) -> torch.Tensor:
-            given = {name: value[rows] for name, value in texts.items() if name != _TARGETS}
-            return text_log_probs(live, whole.get_base_model(), given)
+            return text_log_probs(live, {name: value[rows] for name, value in texts.items() if name != _TARGETS})
 
-        with torch.no_grad(), adapters_off(whole):
+        with torch.no_grad(), adapters_off(live):
             reference = log_probs()
-        if whole is live:  # DP-SGD, which needs one row per record in each pass
+        if self._separates_sides:
             chosen = log_probs(slice(0, None, 2))
             rejected = log_probs(slice(1, None, 2))
         else:
@@ -83,7 +84,7 @@ class PreferenceTuning(ScoredTask):
     """The task of making a language model prefer the chosen response to the rejected one."""
 
     name = "dpo"
-    trainer_class = _PreferenceTrainer
+    objective = _PreferenceLoss(separates_sides=False)
     evaluation_batch = 8
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:
@@ -95,6 +96,10 @@ class PreferenceTuning(ScoredTask):
         disable_dropout_in_model(model)  # as trl does: dropout would add noise to the difference of two passes
         texts: Any = CausalLanguageModel().prepare(folder, model, labels, config.model_copy(update={"format": "auto"}))
         return _Pairs(texts, config)
+
+    def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
+        """See TaskType."""
+        return _PreferenceLoss(separates_sides=True).losses(live, inputs)[0]
 
     def metrics(self, prediction: EvalPrediction) -> dict[str, float]:
         """Return the fraction of records whose chosen response has the higher reward, as trl's rewards/accuracies."""

@@ -12,9 +12,9 @@ from raflora.common.lora.head_statistics import Numbers
 from raflora.common.lora.target_range import target_range
 from raflora.common.reports.combined_metrics import TARGET_MEAN, TARGET_SD
 from raflora.worker.trainer.tasks.classification import ImageInput, ScoredTask, TextInput
+from raflora.worker.trainer.tasks.objectives import Batch, ExampleObjective
 from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.record_scores import RecordScores, linearized
-from raflora.worker.trainer.tasks.trainers import ExampleLossTrainer
 
 _QUARTERS = (-np.inf, -1, 0, 1, np.inf)  # of the range, in standard units
 
@@ -27,15 +27,14 @@ def regression_metrics(true: Numbers, predicted: Numbers) -> dict[str, float]:
     return {name: float(value) for name, value in found.items()}
 
 
-class _RegressionTrainer(ExampleLossTrainer):
-    @staticmethod
-    def losses(live: Any, inputs: Any) -> tuple[torch.Tensor, torch.Tensor]:
-        logits = live(**{name: value for name, value in inputs.items() if name != "labels"}).logits.float()
-        return (logits - inputs["labels"]).square().sum(dim=1), logits
+class _SquaredError(ExampleObjective):
+    def losses(self, live: Any, batch: Batch) -> tuple[torch.Tensor, torch.Tensor]:
+        logits = live(**{name: value for name, value in batch.items() if name != "labels"}).logits.float()
+        return (logits - batch["labels"]).square().sum(dim=1), logits
 
 
 class _Regression(ScoredTask):
-    trainer_class = _RegressionTrainer
+    objective = _SquaredError()
 
     def metrics(self, prediction: EvalPrediction) -> dict[str, float]:
         """Return the metrics in the target's own units."""

@@ -28,9 +28,9 @@ from raflora.worker.readers.rows import Row
 from raflora.worker.scoring.word_overlap import rouge_l
 from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
 from raflora.worker.trainer.tasks.language.translation import follow_languages, in_language
+from raflora.worker.trainer.tasks.objectives import Batch, Objective, Predicted
 from raflora.worker.trainer.tasks.record_scores import RecordScores
 from raflora.worker.trainer.tasks.task import IGNORE_INDEX, check_known, longest_input, num_embeddings, tokenizer_in
-from raflora.worker.trainer.tasks.trainers import ExactTrainer
 from raflora.worker.trainer.tasks.withheld import without_withheld
 from raflora.worker.trainer_protocol import EXACT
 
@@ -52,16 +52,14 @@ def _token_losses(live: Any, inputs: Mapping[str, Any]) -> tuple[torch.Tensor, t
     return losses, logits.argmax(dim=-1).eq(labels)
 
 
-class _Seq2SeqTrainer(ExactTrainer):
-    def counted(self, inputs: Any) -> int:
-        return int(inputs["labels"].ne(IGNORE_INDEX).sum())
+class _TargetTokens(Objective):
+    def counted(self, batch: Batch) -> int:
+        return int(batch["labels"].ne(IGNORE_INDEX).sum())
 
-    def prediction_step(self, model: Any, inputs: Any, *_: Any, **__: Any) -> Any:
+    def predict(self, live: Any, batch: Batch) -> Predicted:
         """Return the sums that TokenMetrics expects, instead of logits over the whole vocabulary."""
-        inputs = self._prepare_inputs(inputs)
-        with torch.no_grad(), self.accelerator.autocast():
-            sums = torch.stack([each.float().sum(dim=1) for each in _token_losses(model, inputs)], dim=1)
-        return None, sums, inputs["labels"].ne(IGNORE_INDEX).sum(dim=1)
+        sums = torch.stack([each.float().sum(dim=1) for each in _token_losses(live, batch)], dim=1)
+        return None, sums, batch["labels"].ne(IGNORE_INDEX).sum(dim=1)
 
 
 class Seq2SeqCollator:
@@ -90,7 +88,7 @@ class Seq2Seq(TokenMetrics):
     """The task of writing a target text for a source text."""
 
     name = "seq2seq"
-    trainer_class = _Seq2SeqTrainer
+    objective = _TargetTokens()
     evaluation_batch = 8
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Any:

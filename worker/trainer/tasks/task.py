@@ -51,7 +51,7 @@ class TaskType(Protocol):
     """The interface of a task type."""
 
     name: str
-    trainer_class: Any  # ExactTrainer or similar: the gradient must not depend on the split into micro-batches
+    objective: Any  # see objectives.py
     evaluation_batch: int  # the maximum batch size; without gradients, more examples fit than in training
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:

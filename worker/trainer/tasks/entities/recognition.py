@@ -32,6 +32,7 @@ from raflora.worker.data.records.spans import Span, spans_in, splits_word
 from raflora.worker.data.site.summary import TextLengths
 from raflora.worker.readers.rows import DataError, Row, parse_literal
 from raflora.worker.trainer.tasks.entities.characters import is_foreign, is_spelled_out, is_unspaced, words_in
+from raflora.worker.trainer.tasks.objectives import Batch, Objective, Predicted
 from raflora.worker.trainer.tasks.task import (
     Collator,
     ModelError,
@@ -42,7 +43,6 @@ from raflora.worker.trainer.tasks.task import (
     pad_with_eos,
     tokenizer_in,
 )
-from raflora.worker.trainer.tasks.trainers import ExactTrainer
 
 OUTSIDE = "O"
 IGNORE_INDEX = -100  # the label of every token but the first of a word
@@ -55,20 +55,16 @@ Word = tuple[int, str]  # the start offset in the text, and the tag
 log = structlog.get_logger()
 
 
-class TokenTrainer(ExactTrainer):
-    """A trainer that weights all tagged words equally across micro-batches and predicts tags to save memory."""
+class _TaggedWords(Objective):
+    """A loss in which all tagged words weigh the same."""
 
-    def counted(self, inputs: Any) -> int:
-        """Return the number of words that count toward the loss."""
-        return int((inputs["labels"] != IGNORE_INDEX).sum())
+    def counted(self, batch: Batch) -> int:
+        return int((batch["labels"] != IGNORE_INDEX).sum())
 
-    def prediction_step(self, *arguments: Any, **named: Any) -> Any:
-        """Return the most likely tag of every token and its probability of each entity type, instead of the logits."""
-        loss, logits, labels = super().prediction_step(*arguments, **named)
-        if logits is None:
-            return loss, None, labels
-        model: Any = self.model
-        names = [name for _, name in sorted(model.config.id2label.items())]
+    def predict(self, live: Any, batch: Batch) -> Predicted:
+        """Return the most likely tag of every token and its probability of each entity type, to save memory."""
+        loss, logits, labels = super().predict(live, batch)
+        names = [name for _, name in sorted(live.config.id2label.items())]
         by_type = functional.one_hot(torch.tensor(types_of_tags(names))).float()  # [tags, types + 1]
         return loss, (logits.argmax(-1), logits.cpu().float().softmax(-1) @ by_type), labels
 
@@ -77,7 +73,7 @@ class TokenClassification:
     """The task of finding entities such as names, drugs or diagnoses in a text."""
 
     name = "token-classification"
-    trainer_class = TokenTrainer
+    objective = _TaggedWords()
     evaluation_batch = 32
 
     def __init__(self) -> None:

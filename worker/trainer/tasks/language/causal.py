@@ -1,7 +1,7 @@
 """The causal language modeling task, which tokenizes records and trains the model on their answers.
 
 Records are tokenized once, when the data is loaded. `conversations` parses the records, `tokens` tokenizes them, and
-`language_trainer` trains on them.
+`targets` has their loss.
 """
 
 import sys
@@ -14,6 +14,7 @@ from typing import Any
 import datasets
 import structlog
 import torch
+from datasets import Dataset
 from peft.tuners.tuners_utils import BaseTunerLayer
 from trl.data_utils import pack_dataset
 
@@ -48,20 +49,12 @@ from raflora.worker.data.site.record_keys import KeyedRow, dialogue_of, text_dig
 from raflora.worker.data.site.summary import TextLengths
 from raflora.worker.readers.documents import is_document
 from raflora.worker.readers.rows import DataError, Row, by_file
-from raflora.worker.trainer.modes import computing_device, computing_dtype, evaluation_mode
-from raflora.worker.trainer.out_of_memory import is_out_of_memory
+from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.tasks.language.asked_facts import asked_facts
 from raflora.worker.trainer.tasks.language.chat_templates import printed_date
 from raflora.worker.trainer.tasks.language.earlier_answers import EarlierAnswer, earlier_answers
-from raflora.worker.trainer.tasks.language.language_trainer import (
-    LanguageCollator,
-    LanguageTrainer,
-    as_dataset,
-    choose_kernels,
-    disable_triton,
-    fused_head,
-    losses_of_examples,
-)
+from raflora.worker.trainer.tasks.language.logit_tiles import text_log_probs
+from raflora.worker.trainer.tasks.language.objective import LanguageCollator, NextToken, losses_of_examples
 from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
 from raflora.worker.trainer.tasks.language.tokens import TokenizedRecord, Tokens
 from raflora.worker.trainer.tasks.task import (
@@ -89,7 +82,7 @@ class CausalLanguageModel(TokenMetrics):
     """The task of predicting the next token of a text, an answer or a chat turn."""
 
     name = "causal-lm"
-    trainer_class = LanguageTrainer
+    objective = NextToken()
     evaluation_batch = 8
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:  # noqa: ARG002
@@ -138,7 +131,7 @@ class LanguagePreparation:
     def __init__(self, tokens: Tokens, config: DataConfig, limits: Limits) -> None:
         self.tokenizer = tokens.tokenizer
         self.ends = tokens.ends
-        self.collator = LanguageCollator(tokens.tokenizer, by_length=config.batch_by_length)
+        self.collator = LanguageCollator(tokens.tokenizer)
         self.store: ExampleStore | None = None
         self._tokens = tokens
         self._config = config
@@ -189,7 +182,7 @@ class LanguagePreparation:
 
         is_packed = is_training and self._config.packing
         found = _packed(kept(), self._limits.max_length) if is_packed else kept()
-        examples = self.store.keep(found, is_training=is_training) if self.store else as_dataset(list(found))
+        examples = self.store.keep(found, is_training=is_training) if self.store else Dataset.from_list(list(found))
         num_records = len(rows) - tally.num_left_out
         return PreparedExamples(
             examples,
@@ -369,7 +362,7 @@ def _packed(examples: Iterable[Example], max_length: int) -> Iterator[Example]:
     # Pack in memory, so that no site data reaches the cache of `datasets`.
     map_kwargs = {"keep_in_memory": True, "load_from_cache_file": False}
     for batch in batched(examples, _PACKED_TOGETHER):
-        yield from pack_dataset(as_dataset(batch), max_length, strategy="bfd", map_kwargs=map_kwargs)
+        yield from pack_dataset(Dataset.from_list(list(batch)), max_length, strategy="bfd", map_kwargs=map_kwargs)
 
 
 # ---------------------------------------------------------------- model compatibility checks
@@ -378,7 +371,6 @@ def _packed(examples: Iterable[Example], max_length: int) -> Iterator[Example]:
 def checked_limits(model: Any, tokenizer: Any, config: DataConfig) -> Limits:
     """Set the model up for training, and return its limits. Raises ModelError if it cannot be trained."""
     pad_with_eos(tokenizer, model.config)  # padding is on the right, where it affects neither attention nor the loss
-    choose_kernels(computing_device(model), computing_dtype(model))
     if model.device.type != "meta":  # a meta model cannot compute; the check runs when the weights are loaded
         _check_model(model, config)
     most, name = length_limit(config.max_length, tokenizer, model)
@@ -395,13 +387,7 @@ def _check_model(model: Any, config: DataConfig) -> None:
         )
     with evaluation_mode(model):
         _check_looks_back(model)
-        try:
-            _check_head(model)
-        except Exception as error:  # Triton's compiler, its driver and an unsupported GPU raise unrelated types
-            if is_out_of_memory(error) or model.device.type == "cpu" or not disable_triton():
-                raise
-            _check_head(model)
-            log.warning("Triton fails on this GPU, so the loss is computed without it", why=type(error).__name__)
+        _check_head(model)
         if config.packing:
             _check_packing(model)
 
@@ -422,21 +408,15 @@ def _check_looks_back(model: Any) -> None:
 
 
 def _check_head(model: Any) -> None:
-    """Verify that trl's loss, computed from the last hidden states, is valid for this architecture."""
-    if model.base_model is model:
-        raise ModelError(
-            f"{type(model).__name__}: trl, which trains language models here, does not find the layers below this "
-            "architecture's head; choose another base model"
-        )
+    """Verify that the loss from tiles of logits (logit_tiles.py) is this architecture's own."""
     ids = _tokens_to_try(model, _TRIED_TOKENS)
-    model_loss = float(model(input_ids=ids, labels=ids, use_cache=False).loss)
-    with fused_head(model):
-        fused = float(model(input_ids=ids, labels=ids, fused_lm_head=True).loss)
-    if not abs(model_loss - fused) <= 32 * torch.finfo(model.dtype).eps * max(1.0, abs(model_loss)):
+    own = float(model(input_ids=ids, labels=ids, use_cache=False).loss)
+    tiled = -float(text_log_probs(model, {"input_ids": ids, "labels": ids})) / (_TRIED_TOKENS - 1)
+    if not abs(own - tiled) <= 32 * torch.finfo(model.dtype).eps * max(1.0, abs(own)):
         raise ModelError(
-            f"{type(model).__name__}: the loss on a test input is {model_loss:.4f} from the model itself, but "
-            f"{fused:.4f} as trl computes it in training; trl does not support what this architecture does after its "
-            "last layer"
+            f"{type(model).__name__}: the loss on a test input is {own:.4f} from the model itself, but {tiled:.4f} as "
+            "training computes it, which supports only a factor and a soft cap after the last layer; choose another "
+            "base model"
         )
 
 

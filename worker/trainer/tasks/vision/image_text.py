@@ -32,9 +32,9 @@ from raflora.worker.trainer.tasks.language.causal import (
     Limits,
     checked_limits,
 )
-from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator, LanguageTrainer, text_log_probs
+from raflora.worker.trainer.tasks.language.logit_tiles import text_log_probs
+from raflora.worker.trainer.tasks.language.objective import LanguageCollator
 from raflora.worker.trainer.tasks.task import IGNORE_INDEX, ModelError, Preparation
-from raflora.worker.trainer.tasks.trainers import Prefetches
 from raflora.worker.trainer.tasks.vision.tokens import ImageTokens
 
 _PROBE_SIDES = (2048, 1448, 1024, 724, 512, 362, 256, 128, 64, 32, 16)  # the probe takes the first that fits
@@ -58,15 +58,10 @@ class ImageTextCollator(LanguageCollator):
         return batch | self._processor.batch(examples, batch["input_ids"])
 
 
-class ImageTextTrainer(Prefetches, LanguageTrainer):
-    """A LanguageTrainer that decodes images ahead of their use."""
-
-
 class ImageTextToText(CausalLanguageModel):
     """The task of answering a question about images, or of describing them."""
 
     name = IMAGE_TEXT
-    trainer_class = ImageTextTrainer
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:  # noqa: ARG002
         """Load the processor, and verify that the training code path matches the model's own forward pass."""
@@ -172,7 +167,7 @@ class ImageTextPreparation(LanguagePreparation):
         batch = self.collator([self._with_pixels(example)])
         try:
             with evaluation_mode(model):
-                text_log_probs(model, model, {name: value.to(device) for name, value in batch.items()})
+                text_log_probs(model, {name: value.to(device) for name, value in batch.items()})
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
             if is_out_of_memory(error):
                 raise
