@@ -39,6 +39,7 @@ from raflora.worker.adapter_files.prompting import PromptFormat
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.facts import Dialogue
 from raflora.worker.data.flashcards import flashcards_of
+from raflora.worker.device.footprint import tile_tokens
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.trainer.attributes import override_attributes
 from raflora.worker.trainer.dry_run import longest_conversations, put_adapter
@@ -46,7 +47,7 @@ from raflora.worker.trainer.flashcard_deck import Deck
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.out_of_memory import free_memory
 from raflora.worker.trainer.quiet import silence_libraries
-from raflora.worker.trainer.tasks.language import passes
+from raflora.worker.trainer.tasks.language import logit_tiles, passes
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer.training_options import TrainingOptions
@@ -61,11 +62,11 @@ _LLAMA_3 = {"vocab_size": 128256, "num_key_value_heads": 8, "max_position_embedd
 SHAPES: dict[str, dict[str, Any]] = {
     "3b": _LLAMA_3 | {"hidden_size": 3072, "intermediate_size": 8192, "num_attention_heads": 24},
     "8b": _LLAMA_3 | {"hidden_size": 4096, "intermediate_size": 14336, "num_attention_heads": 32},
-    "tiny": {"vocab_size": 49152, "hidden_size": 256, "intermediate_size": 384, "num_attention_heads": 4},
+    "tiny": {"vocab_size": 49152, "hidden_size": 128, "intermediate_size": 128, "num_attention_heads": 4},
 }
 SHAPES["3b"] |= {"num_hidden_layers": 28, "tie_word_embeddings": True}
 SHAPES["8b"] |= {"num_hidden_layers": 32}
-SHAPES["tiny"] |= {"num_hidden_layers": 28, "num_key_value_heads": 2}
+SHAPES["tiny"] |= {"num_hidden_layers": 28, "num_key_value_heads": 2, "head_dim": 64}
 
 type Arm = Callable[[Callable[[], None]], None]  # trains one pass, and calls its argument after each step
 
@@ -76,8 +77,8 @@ def main() -> None:
     parser.add_argument("mode", choices=("count", "time"))
     parser.add_argument("problems", type=Path, help="GSM8K's train.jsonl")
     parser.add_argument("--shape", choices=SHAPES, help="default: tiny for count, 3b for time")
-    parser.add_argument("--dtype", default="bfloat16")
-    parser.add_argument("--steps", type=int, help="that are measured; default: 2 for count, 20 for time")
+    parser.add_argument("--dtype", help="default: bfloat16 on a GPU, otherwise float32")
+    parser.add_argument("--steps", type=int, help="that are measured; default: 1 for count, 20 for time")
     parser.add_argument("--tokenizer", default=MODEL)
     parser.add_argument("--quantization", default="none", help="with any, gradients are checkpointed too")
     parser.add_argument("--offload", default="none")
@@ -87,7 +88,8 @@ def main() -> None:
     set_up_logs("text", "error")
     counts = given.mode == "count"
     given.device = "cpu" if counts or not torch.cuda.is_available() else "cuda"
-    given.steps = given.steps or (2 if counts else 20)
+    given.dtype = given.dtype or ("float32" if given.device == "cpu" else "bfloat16")
+    given.steps = given.steps or (1 if counts else 20)
     given.warm_up = 1 if counts else _WARM_UP_STEPS
     with tempfile.TemporaryDirectory() as scratch:
         folder = _save_model(Path(scratch, "model"), given.shape or ("tiny" if counts else "3b"), given)
@@ -99,11 +101,25 @@ def _print_counts(arms: Iterator[tuple[str, Arm, int]], given: argparse.Namespac
     found = {}
     for name, arm, _ in arms:
         marks: list[tuple[int, int]] = []
-        with override_attributes(passes, {"CPU": passes.GPU}), Operators() as operators:
+        with _as_on_a_gpu(), Operators() as operators:
             arm(lambda: marks.append((operators.counts.total(), operators.waits)))  # noqa: B023 - called at once
         found[name] = [(last - first) / given.steps for first, last in zip(marks[0], marks[-1], strict=True)]
     rows = [[name, f"{n:.0f}", f"{n / found['trl'][0]:.2f}", f"{waits:g}"] for name, (n, waits) in found.items()]
     print_table(("arm", "operators per step", "over trl's", "waits"), rows)
+
+
+@contextmanager
+def _as_on_a_gpu() -> Iterator[None]:
+    """Make the passes of a GPU, and as many tiles of logits as it makes for Llama 3."""
+
+    def tile_on_a_gpu(_: int, pass_tokens: int, **__: Any) -> int:
+        return tile_tokens(_LLAMA_3["vocab_size"], pass_tokens, is_cpu=False)
+
+    with (
+        override_attributes(passes, {"CPU": passes.GPU}),
+        override_attributes(logit_tiles, {"tile_tokens": tile_on_a_gpu}),
+    ):
+        yield
 
 
 def _print_times(arms: Iterator[tuple[str, Arm, int]], given: argparse.Namespace) -> None:

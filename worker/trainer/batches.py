@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, Subset
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.cursor import RoundBlocks
-from raflora.common.recipe.epoch_parts import part_indices, plan_for_site
+from raflora.common.recipe.epoch_parts import part_indices
 from raflora.worker.data.loading import Example, LazyExamples
 
 MAX_SEED = 1 << 32  # numpy's limit
@@ -23,15 +23,13 @@ class Batches:
     """The indices of each step's examples. The last batch of an epoch may be short, and a block may hold `GAP`."""
 
     def __init__(self, plan: TrainingPlan, num_examples: int, blocks: RoundBlocks | None) -> None:
-        """With `blocks`, the round trains once on these, in their order."""
-        own = plan_for_site(plan, num_examples)
-        drawn: Any = part_indices(own, num_examples) if plan.has_parts else range(num_examples)
+        """The plan is the site's own. With `blocks`, the round trains once on these, in their order."""
+        drawn: Any = part_indices(plan, num_examples) if plan.epoch_parts else range(num_examples)
         drawn = drawn if blocks is None else blocks.indices(plan.seed)
         order = SeedableRandomSampler(drawn, data_seed=plan.seed % MAX_SEED) if blocks is None else None
-        self._epoch = DataLoader(drawn, own.batch_size, sampler=order, collate_fn=list)
+        self._epoch = DataLoader(drawn, plan.batch_size, sampler=order, collate_fn=list)
         self._ahead: deque[list[int]] = deque()  # the rest of this epoch
-        self.plan = own
-        self.num_steps = own.local_steps or ceil((own.local_epochs if blocks is None else 1) * len(self._epoch))
+        self.num_steps = plan.local_steps or ceil((plan.local_epochs if blocks is None else 1) * len(self._epoch))
 
     def skip(self, steps: int) -> None:
         """Leave out the batches of so many steps."""

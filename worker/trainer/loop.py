@@ -47,7 +47,7 @@ class TrainingLoop:
         options = self.options
         set_seed(self.plan.seed % MAX_SEED)
         batches = Batches(self.plan, len(examples), options.blocks)
-        terms = Terms(self.model, examples, batches.plan, collator, options)
+        terms = Terms(self.model, examples, self.plan, collator, options)
         gradient_sum = GradientSum(self._trained, options.group)
         total = batches.num_steps
 

@@ -10,6 +10,7 @@ from torch import nn
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.epoch_parts import plan_for_site
 from raflora.common.tasks import task_spec
 from raflora.worker.data.loading import Example
 from raflora.worker.trainer.accelerator import tensor_cores
@@ -38,6 +39,7 @@ def train(
     """Train the live adapter in place. Raises Diverged."""
     if plan.batch_size < 1 or (plan.local_steps < 1 and plan.local_epochs <= 0):
         raise InvalidRequest(f"plan: nothing to do in {plan}")
+    plan = plan_for_site(plan, len(examples))
     set_dropout(model, plan.lora_dropout)
     model.live.train()
     with ExitStack() as state:
