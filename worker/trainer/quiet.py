@@ -16,7 +16,7 @@ def silence_libraries() -> None:
     transformers.utils.logging.set_verbosity_error()  # type: ignore[no-untyped-call]
     transformers.utils.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
     disable_progress_bars()
-    constants.HF_HUB_DISABLE_TELEMETRY = True  # otherwise trl sends telemetry for every trainer
+    constants.HF_HUB_DISABLE_TELEMETRY = True
     for client in ("httpx", "httpx2"):  # the HTTP client depends on the version of huggingface_hub
         logging.getLogger(client).setLevel(logging.WARNING)  # otherwise every request is logged
     logging.getLogger("accelerate.big_modeling").setLevel(logging.ERROR)  # it warns of intended offloading
