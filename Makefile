@@ -87,16 +87,23 @@ $(DEEPSPEED): pyproject.toml constraints.txt | $(INSTALLED)
 test-deepspeed: $(DEEPSPEED)  ## the DeepSpeed ZeRO-3 tests, with DeepSpeed in its own folder, a few minutes
 	PYTHONPATH=$(CURDIR)/$(DEEPSPEED) $(BIN)/python -m pytest -n 0 tests/unit/test_zero3.py tests/integration/test_group_launch_files.py
 
-# Emulates CUDA tensors in main memory: values are real, and mixing devices or filling a GPU raises an error.
-test-stand-in-gpu: setup  ## tests/gpu on two emulated GPUs (needs g++), about fifteen minutes
-	$(BIN)/python tests/stand_in_gpu/build.py
-	memory=$$(mktemp) && trap "rm -f $$memory" EXIT && STAND_IN_MEMORY=$$memory STAND_IN_GPUS=16000,8000 OMP_NUM_THREADS=1 \
-	  PYTHONPATH=$(CURDIR)/tests/stand_in_gpu/site $(BIN)/python -m pytest -n 0 -m gpu tests/gpu $(PYTEST)
+# torch's CPU build from conda-forge, with all other libraries from .venv. PyPI's build registers itself as CUDA.
+CPU_TORCH := .venv-cpu-torch
+$(CPU_TORCH): | $(INSTALLED)
+	micromamba create --yes --quiet --prefix $(CURDIR)/$@ --channel conda-forge python=$(PYTHON_VERSION) 'pytorch=*=cpu_mkl*'
+	echo "import site; site.addsitedir('$(CURDIR)/$(VENV)/lib/python$(PYTHON_VERSION)/site-packages')" \
+	  > $@/lib/python$(PYTHON_VERSION)/site-packages/project.pth
 
-bench-memory: setup  ## GPU memory with offloading, on an emulated GPU (needs g++), compared with `raflora plan`
-	$(BIN)/python tests/stand_in_gpu/build.py
-	STAND_IN_GPUS=16000 PYTHONPATH=$(CURDIR)/tests/stand_in_gpu/site \
-	  $(BIN)/python -m benchmarks.gpu_memory --out docs/results/gpu-memory.csv
+# Emulates CUDA tensors in main memory: values are real, and mixing devices or filling a GPU raises an error.
+ON_STAND_IN := OMP_NUM_THREADS=1 PYTHONPATH=$(CURDIR)/tests/stand_in_gpu/site $(CPU_TORCH)/bin/python
+test-stand-in-gpu: $(CPU_TORCH)  ## tests/gpu on two emulated GPUs (needs g++ and micromamba), about fifteen minutes
+	$(CPU_TORCH)/bin/python tests/stand_in_gpu/build.py
+	memory=$$(mktemp) && trap "rm -f $$memory" EXIT && STAND_IN_MEMORY=$$memory STAND_IN_GPUS=16000,8000 \
+	  $(ON_STAND_IN) -m pytest -n 0 -m gpu tests/gpu $(PYTEST)
+
+bench-memory: $(CPU_TORCH)  ## GPU memory with offloading, on an emulated GPU (needs g++ and micromamba), compared with `raflora plan`
+	$(CPU_TORCH)/bin/python tests/stand_in_gpu/build.py
+	STAND_IN_GPUS=16000 $(ON_STAND_IN) -m benchmarks.gpu_memory --out docs/results/gpu-memory.csv
 
 demo: setup  ## a real federation of five workers on this machine, a minute or two
 	$(BIN)/raflora demo
@@ -185,5 +192,5 @@ compose-test:  ## build the images and run a federation of containers (needs Doc
 	tests/compose/run.sh
 
 clean:  ## remove .venv, .venv-rivals, caches and what runs left behind
-	rm -rf $(VENV) .venv-rivals .venv-deepspeed .venv-oldest .venv-newest .venv-old-gpu .proto-tools .tools .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist runs site
+	rm -rf $(VENV) .venv-rivals .venv-deepspeed .venv-cpu-torch .venv-oldest .venv-newest .venv-old-gpu .proto-tools .tools .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist runs site
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

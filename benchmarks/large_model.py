@@ -45,6 +45,7 @@ from raflora.worker.agent.context import JoinTerms
 from raflora.worker.agent.drift_store import DriftStore
 from raflora.worker.agent.messages import Blob, Task, TaskKind
 from raflora.worker.config import DataConfig
+from raflora.worker.trainer.attributes import override_attributes
 from raflora.worker.trainer.dp.per_sample_gradients import example_gradients
 from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import ClippedGradients, train_with_dp_sgd
@@ -52,6 +53,7 @@ from raflora.worker.trainer.model.adapter import AdaptedModel, put_lora, read_up
 from raflora.worker.trainer.model.task_files import read_drift, read_remainder, read_slice
 from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
 from raflora.worker.trainer.quiet import silence_libraries
+from raflora.worker.trainer.tasks.language import passes
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer.training_options import TrainingOptions
@@ -232,7 +234,7 @@ def _train(model: AdaptedModel, request: Train, variant: Variant, given: argpars
         calls.setdefault(step, meter.calls)
 
     how: dict[str, Any] = {"collator": collator, "report": report, "options": TrainingOptions(given.batch)}
-    with meter:
+    with meter, override_attributes(passes, {"CPU": passes.GPU}):  # a CPU would divide the micro-batch further
         meter.count(model.live.parameters())
         own, remainder, drift = (read(request, model.spec) for read in (read_slice, read_remainder, read_drift))
         has_core = bool(request.extra_core_rank) and not variant.uses_dp_sgd

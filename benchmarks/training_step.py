@@ -34,6 +34,7 @@ from benchmarks.common.report import print_table
 from benchmarks.throughput import TEMPLATE
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.versions import WITH_ADAPTER_MUON
+from raflora.common.settings import no_hub_kernels
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.adapter_files.prompting import PromptFormat
 from raflora.worker.config import DataConfig, ModelConfig
@@ -84,6 +85,7 @@ def main() -> None:
     parser.add_argument("--offload", default="none")
     parser.add_argument("--micro-batch", type=int)
     given = parser.parse_args()
+    no_hub_kernels()
     silence_libraries()
     set_up_logs("text", "error")
     counts = given.mode == "count"

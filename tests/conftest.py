@@ -116,3 +116,10 @@ def database(postgres: str) -> Iterator[str]:
     """The URL of an empty database."""
     with empty_database(postgres, f"raflora_test_{os.getpid()}") as url:
         yield url
+
+
+@pytest.fixture(autouse=True)
+def _no_hub_kernels_on_a_gpu(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As in a trainer process. transformers would download them for a model on a GPU."""
+    if request.node.get_closest_marker("gpu"):
+        monkeypatch.setenv("USE_HUB_KERNELS", "NO")

@@ -9,13 +9,12 @@ from torch.utils.cpp_extension import include_paths, library_paths
 
 HERE = Path(__file__).resolve().parent
 NAME = "stand_in_gpu"
-CPU_BUILD = ".venv/bin/pip install --force-reinstall --no-deps torch==2.16.0 -i https://download.pytorch.org/whl/cpu"
 
 
 def main() -> None:
     """Build the library, which takes a few minutes, unless it is newer than its source."""
     if torch.version.cuda:  # it registers itself as CUDA, which the emulation must do
-        raise SystemExit(f"The emulated GPU needs torch's CPU build: {CPU_BUILD}")
+        raise SystemExit("The emulated GPU needs torch's CPU build, which `make test-stand-in-gpu` installs.")
     source = HERE / "stand_in.cpp"
     target = HERE / "site" / f"{NAME}.so"
     if target.exists() and target.stat().st_mtime > source.stat().st_mtime:

@@ -332,7 +332,7 @@ def test_a_model_in_which_packed_examples_attend_to_each_other_is_rejected(
 # ---------------------------------------------------------------- models
 
 
-def test_a_model_whose_head_does_more_than_trl_knows_is_refused(llama: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_model_whose_head_does_more_than_scaling_is_refused(llama: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     model = AutoModelForCausalLM.from_pretrained(llama)
     own = model.forward
 
@@ -345,9 +345,6 @@ def test_a_model_whose_head_does_more_than_trl_knows_is_refused(llama: Path, mon
     with pytest.raises(
         ModelError, match=r"LlamaForCausalLM: the loss on a test input is .* from the model itself, but"
     ):
-        prepared(llama, model)
-    monkeypatch.setattr(model, "base_model_prefix", "language_model")  # as in Llama 4, whose layers are in "model"
-    with pytest.raises(ModelError, match=r"LlamaForCausalLM: trl, .* does not find the layers"):
         prepared(llama, model)
 
 

@@ -292,7 +292,8 @@ def test_a_fully_trained_head_learns(tmp_path: Path, dtype: str, monkeypatch: py
     # Compare relative to the total change: AdamW amplifies the rounding of small gradients, which varies by CPU.
     apart = np.linalg.norm(after[0] - after[1]) / np.linalg.norm(after[0] - before)
     assert apart < (1e-4 if dtype == "float32" else 1e-2)
-    np.testing.assert_allclose(*after, atol=1e-3 if dtype == "float32" else 2e-3)
+    if dtype == "float32":  # in bfloat16, each tile rounds its part of a gradient, which can turn a tiny one around
+        np.testing.assert_allclose(*after, atol=1e-3)
 
 
 def test_training_and_evaluation_make_no_network_calls(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,14 +1,18 @@
 """Training that is interrupted goes on from its checkpoint, to the same bytes."""
 
 import json
+import tarfile
 from dataclasses import astuple, replace
 from functools import partial
+from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 from recipe_pins import _COLUMNS, _config, _work
+from safetensors.torch import load_file
 from task_cases import CASES
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from raflora.common.lora.codec import encode
 from raflora.common.lora.head_statistics import output_layer_for
@@ -35,6 +39,7 @@ from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import Privacy
 
 pytestmark = pytest.mark.torch
+STORED = Path(__file__).parents[1] / "stored"
 
 
 class Steps(list):
@@ -73,7 +78,6 @@ def training_of(task, folder, *, has_cursor=False, privacy=None, options="plain"
         trains = train
         options = TrainingOptions(memory_batch, blocks=blocks, checkpoints=files)
         if privacy:
-            options = TrainingOptions(memory_batch)
             trains = partial(train_with_dp_sgd, privacy=privacy)
         update, outcome = slice_training(work.model, own, trains, options=options, report=steps)
         return encode(update), pytest.approx(outcome.metrics["train_loss"]), steps[-1] - steps[0]
@@ -124,6 +128,27 @@ def test_a_short_batch_within_a_round_trains_like_one_at_its_end(task, tmp_path)
         return np.concatenate([[outcome.metrics["train_loss"]], *(each.ravel() for each in update.tensors.values())])
 
     np.testing.assert_allclose(one_pass_of(2), one_pass_of(1), atol=1e-4)
+
+
+@pytest.mark.parametrize(("task", "options"), [("regression", "plain"), ("causal-lm", "muon")])
+def test_a_checkpoint_of_the_trainer_of_0_12_0_goes_on_in_the_loop(task, options, tmp_path):
+    """Both were saved after step 5. Their dropout drew other numbers, so only the stored state can be compared."""
+    with tarfile.open(STORED / "checkpoints-7ab8d7ba.tar.gz") as archive:
+        archive.extractall(tmp_path / "stored", filter="data")
+    (file,) = (tmp_path / "stored" / task).iterdir()
+    earlier = load_file(file)
+    seen = {}
+
+    def note_state(optimizer, *_):
+        moments = [each["exp_avg"] for each in optimizer.state.values()]
+        seen.setdefault(type(optimizer), [each.clone() for each in moments or optimizer.snapshot().values()])
+
+    with register_optimizer_step_pre_hook(note_state):
+        _, _, steps = training_of(task, tmp_path, options=options)(file.parent)
+    restored = [each for own in seen.values() for each in own]
+    wanted = [each for name, each in earlier.items() if name.startswith("muon/") or name.endswith("/exp_avg")]
+    assert steps == 5
+    assert sorted(each.double().norm() for each in restored) == sorted(each.double().norm() for each in wanted)
 
 
 def test_interrupted_dp_sgd_takes_the_remaining_steps_unless_the_data_has_changed(tmp_path):

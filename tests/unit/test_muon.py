@@ -16,7 +16,6 @@ from raflora.common.lora.adapter import (
 from raflora.common.lora.drift import NO_DRIFT
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.families import layer_factor
-from raflora.common.recipe.step_size import StepFactors
 from raflora.common.recipe.versions import FIRST
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.custom.plan_overrides import applying_plan
@@ -25,6 +24,7 @@ from raflora.worker.trainer.model.adapter import load_model, read_adapter, write
 from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
 from raflora.worker.trainer.moments_and_sketches.whitening import InputWhitening, whitening_matrices
 from raflora.worker.trainer.optim import muon
+from raflora.worker.trainer.optim.core_muon import CoreMuon, Damping
 from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer.training_options import TrainingOptions
@@ -121,17 +121,23 @@ def test_a_site_that_withholds_its_moments_does_not_shape_its_cores_by_them(mode
     np.testing.assert_array_equal(cores_of(withheld), cores_of(trained(model, FROZEN)))
 
 
+def core_muon(cores, whitening=None):
+    optimizer = CoreMuon(cores, replace(FROZEN, muon_step=0.1, warmup_steps=0), Damping(), whitening)
+    optimizer.param_groups[0].update(done=0, total_steps=1)
+    return optimizer
+
+
 def test_steps_that_overflow_leave_no_trace_in_the_next():
     def core_after(overflows):
         core = torch.zeros(3, 3, requires_grad=True)
         products = torch.zeros(3, 3)
-        optimizer = muon.Muon({"q": core}, FIRST, muon.Damping(), InputWhitening({core: products}, SINGLE_PROCESS))
+        optimizer = core_muon({"q": core}, InputWhitening({core: products}, SINGLE_PROCESS))
         for _ in range(overflows):
             core.grad = torch.full((3, 3), torch.nan)
-            optimizer.step(StepFactors(0.1), loss=float)
+            optimizer.step()
         products[0, 0] = 1.0
         core.grad = torch.eye(3)
-        optimizer.step(StepFactors(0.1), loss=float)
+        optimizer.step()
         return core.detach()
 
     torch.testing.assert_close(core_after(4), core_after(0))
@@ -282,12 +288,12 @@ def test_a_regression_does_not_overshoot_a_small_error(tmp_path):
 
 def test_a_core_stays_in_place_while_its_layer_is_skipped():
     cores = {name: torch.zeros(4, 4, requires_grad=True) for name in ("used", "skipped")}
-    optimizer = muon.Muon(cores, FIRST, muon.Damping())
+    optimizer = core_muon(cores)
     for core in cores.values():
         core.grad = torch.eye(4)
-    optimizer.step(StepFactors(0.1), loss=float)
+    optimizer.step()
     after_one_step = cores["skipped"].detach().clone()
     cores["skipped"].grad = None
-    optimizer.step(StepFactors(0.1), loss=float)
+    optimizer.step()
     assert torch.equal(cores["skipped"], after_one_step)
     assert cores["used"].norm() > 1.5 * after_one_step.norm() > 0

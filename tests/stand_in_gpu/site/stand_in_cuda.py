@@ -111,7 +111,7 @@ def _devices() -> dict[str, Any]:
         "device_of": lambda tensor: _Chosen(tensor.get_device() if tensor.is_cuda else None),
         "get_device_properties": _properties_of,
         "get_device_name": lambda device=None: _properties_of(device).name,
-        "get_device_capability": lambda *_: (8, 0),
+        "get_device_capability": lambda *_, **__: (8, 0),
         "is_bf16_supported": lambda *_, **__: True,
     }
 
