@@ -85,7 +85,7 @@ def _turns(folder: Path, trained: int, turns: int) -> tuple[list[float], list[fl
         kept.update(zip(numbers, run_frozen(model, _collate([examples[n] for n in numbers])), strict=True))
     numbered = [{**example, RECORD: number} for number, example in enumerate(examples)]
     gc.collect()
-    gc.freeze()  # as in a worker, because the Trainer collects garbage after every round
+    gc.freeze()  # as in a worker
     taken = take_turns(
         {
             "whole": partial(_seconds, model, examples, _collate),

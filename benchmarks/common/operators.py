@@ -18,7 +18,7 @@ class Operators(TorchDispatchMode):
 
     @property
     def waits(self) -> int:
-        """The number of operators at which the host would wait for a GPU."""
+        """The operators at which the host would wait for a GPU. On a CPU, `tolist` and blocking copies are none."""
         return sum(self.counts[name] for name in _WAITS)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

@@ -416,6 +416,7 @@ def _setting_of(
         extra_core_rank=config.adapter.global_rank if parts is TrainedParts.FACTORS_AND_CORE else 0,
         uses_adapter_muon=uses_adapter_muon(config),
         offload=worker.model.offload if worker and worker.model.offloads else "none",
+        uses_replay=config.training.replay,
         is_cpu=worker is not None and worker.model.device == "cpu",
     )
 

@@ -24,7 +24,7 @@ BENCHMARKS = ("real", "classifiers", "language", "vision", "epsilon", "rules", P
 
 # Seconds per optimizer step on one CPU core. They were measured once on a busy machine and are only rough estimates.
 _SECONDS_PER_STEP = {"features": 0.003, "layers": 0.2, "images": 0.015, "model": 1.5, "language": 1.4}
-_SECONDS_PER_TASK = 0.05  # the fixed cost of setting up the Trainer
+_SECONDS_PER_TASK = 0.05  # the fixed cost of setting up a training
 _ASSUMED_EXAMPLES = 10_000  # assumed for a dataset whose size is unknown until it is read
 
 

@@ -1,4 +1,4 @@
-"""Local training with PyTorch: one frozen model with swappable adapters, and the same Trainer that a worker runs.
+"""Local training with PyTorch: one frozen model with swappable adapters, and the same loop that a worker runs.
 
 The model stays loaded across rounds and runs. This module does not sample clients, aggregate or write files.
 """
@@ -124,7 +124,7 @@ class TorchWork:
         train_loss = outcome.metrics["train_loss"]
         if not self._has_trained:
             self._has_trained = True
-            freeze_imports()  # the Trainer exists now and is long-lived too
+            freeze_imports()  # what the first training has imported is long-lived too
         return LocalUpdate(
             update, train_loss, outcome.metrics, outcome.seconds, tuple(checkpoints.values()), kept.latest
         )
@@ -291,7 +291,7 @@ def load_work(prepared: PreparedExperiment, *, lora_rank: int, is_private: bool 
     model = load_model(prepared.model_config, prepared.order(lora_rank=lora_rank, seed=0), is_private=is_private)
     examples = Examples(prepared.train_examples, prepared.test_examples, prepared.collator_for(model))
     work = TorchWork(model, examples)
-    freeze_imports()  # the Trainer collects garbage for every client, and the model is long-lived
+    freeze_imports()  # the model is long-lived, so the garbage collector need not scan it
     return work
 
 

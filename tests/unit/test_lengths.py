@@ -21,7 +21,7 @@ from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.measuring.data_preview import survey_lengths
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
-from raflora.worker.trainer.tasks.language.passes import CPU, batches_of
+from raflora.worker.trainer.tasks.language.passes import CPU, GPU, Room, batches_of
 from raflora.worker.trainer.tasks.language.targets import Text, labeled_targets
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer.training_options import TrainingOptions
@@ -83,10 +83,18 @@ def test_a_cpu_pass_has_few_tokens_unless_its_examples_share_many(shared, own, s
     rows = (np.arange(shared + own) >= shared) * np.arange(1, 9)[:, None]
     texts = [Text(tokens, labeled_targets(tokens, 1.0, is_reported=True)) for tokens in rows]
     base = SimpleNamespace(config=LlamaConfig(attn_implementation="sdpa"))
-    passes = batches_of(texts, base, CPU, at_once=8, shares_tokens=shares_tokens)
+    passes = batches_of(texts, base, CPU, room=Room(8), shares_tokens=shares_tokens)
     assert [len(inputs["packing"].texts) for inputs, _ in passes] == expected
     found = [inputs["input_ids"][0, own].tolist() for inputs, _ in passes for own in inputs["packing"].texts]
     assert found == rows.tolist()
+
+
+def test_short_texts_after_a_long_common_beginning_do_not_overfill_a_pass():
+    rows = [np.array([0] * 1000 + [n + 1] * own) for n, own in enumerate([500] + [25] * 20)]
+    texts = [Text(tokens, labeled_targets(tokens, 1.0, is_reported=True)) for tokens in rows]
+    base = SimpleNamespace(config=LlamaConfig(attn_implementation="sdpa"))
+    passes = batches_of(texts, base, GPU, Room(1), shares_tokens=True)
+    assert max(len(inputs["packing"].texts) for inputs, _ in passes) == 2
 
 
 @pytest.mark.parametrize("memory_batch", [8, 2])

@@ -223,8 +223,9 @@ def test_an_encoder_decoder_models_logits_count_up_to_a_limit(is_cpu: bool) -> N
     assert logits_bytes(1, tokens=1024, is_cpu=is_cpu, has_whole_logits=True) == 3 * MAX_LOGITS_BYTES
 
 
-def test_a_cpu_holds_one_tile_of_a_causal_models_logits() -> None:
-    assert logits_bytes(2, tokens=128, is_cpu=True) == 3 * 128 * 4 * LLAMA.vocabulary
+@pytest.mark.parametrize(("uses_replay", "copies"), [(False, 3), (True, 5)])
+def test_a_cpu_holds_one_tile_of_a_causal_models_logits(uses_replay: bool, copies: int) -> None:
+    assert logits_bytes(1, tokens=256, is_cpu=True, uses_replay=uses_replay) == copies * 128 * 4 * LLAMA.vocabulary
 
 
 def test_what_checkpointing_keeps_is_counted_by_hand() -> None:

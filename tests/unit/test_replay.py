@@ -23,11 +23,12 @@ from raflora.worker.trainer.checkpoint_files import CheckpointFiles
 from raflora.worker.trainer.general_chat import general_chat, site_chat
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.modes import evaluation_mode
+from raflora.worker.trainer.replay.conversations import Conversations
 from raflora.worker.trainer.replay.source import ReplaySource
 from raflora.worker.trainer.replay.writing import _Turns
 from raflora.worker.trainer.tasks.language.logit_tiles import logit_scaling
 from raflora.worker.trainer.tasks.language.objective import LanguageCollator
-from raflora.worker.trainer.tasks.language.passes import GPU, batches_of
+from raflora.worker.trainer.tasks.language.passes import GPU, Room, batches_of
 from raflora.worker.trainer.tasks.language.targets import loss_on_targets
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.task import tokenizer_in
@@ -68,7 +69,7 @@ def divergence(model, conversations):
     """Return the weighted mean of the KL divergences. The loss leaves out the base model's entropy."""
     texts = conversations.texts(list(range(len(conversations))), 1.0)
     ((inputs, targets),) = batches_of(
-        texts, model.base, replace(GPU, fixed_tokens=10**6), at_once=99, shares_tokens=True
+        texts, model.base, replace(GPU, fixed_tokens=10**6), room=Room(99), shares_tokens=True
     )
     weights = np.column_stack([targets.weights, targets.rest]).astype(np.float64)
     entropy = -xlogy(weights, weights / weights.sum(axis=1, keepdims=True)).sum()
@@ -130,6 +131,15 @@ def test_tiles_of_logits_give_the_same_term_and_gradient(tmp_path, monkeypatch, 
     monkeypatch.setattr(footprint, "MAX_LOGITS_BYTES", 3 * 4 * len(head.weight))
     torch.testing.assert_close(computed(), whole, rtol=1e-3, atol=1e-4)
     assert max(heights) == 3
+
+
+def test_a_model_that_is_sure_of_a_listed_token_is_still_pulled_toward_the_rest(tmp_path):
+    model = source_in(save_published(tmp_path, "llama")).model
+    head = model.base.get_output_embeddings()
+    head.bias = torch.nn.Parameter(60.0 * (torch.arange(len(head.weight)) == 3))
+    half = Conversations(torch.tensor([[5, 6]]), torch.tensor([[[3]]]), torch.tensor([[[0.5]]]), torch.tensor([[True]]))
+    divergence(model, half).backward()
+    assert head.bias.grad[3] == pytest.approx(0.5)
 
 
 def test_replay_is_not_in_the_reported_loss(source, written):

@@ -40,7 +40,9 @@ EAGER_FAMILIES = frozenset(
     | {"nllb-moe", "openai-gpt", "rembert", "roformer", "switch_transformers", "vaultgemma", "xglm", "xlm", "xlnet"}
 )
 _ATTENTION_BYTES = 2 * FLOAT32_BYTES  # per head and pair of tokens
-LOSS_COPIES = 3  # of a tile of logits: the log-softmax, its gradient and the logits'
+_LOSS_COPIES = 3  # of a tile of logits: the log-softmax, its gradient and the logits'
+_REPLAY_COPIES = 5
+_REPLAY_TOKENS = 200  # of each of its two conversations, besides a system message
 # The float32 logits at once. A GPU reads the whole head for each tile, so a larger pass gets larger tiles.
 MAX_LOGITS_BYTES = 256 << 20
 _CPU_TILE_TOKENS = 128  # more are no faster
@@ -91,6 +93,7 @@ class StepSetting:
     is_private: bool = False  # gradients are computed per example
     uses_adapter_muon: bool = False  # it has one moment in place of two, except with `is_private`
     offload: str = "none"  # as in the worker's settings
+    uses_replay: bool = False
     is_cpu: bool = False
     has_whole_logits: bool = False  # as an encoder-decoder model has
 
@@ -218,6 +221,8 @@ def _activation_bytes(spec: AdapterSpec, rank: int, base: BaseFacts, setting: St
         return 0
     length = base.tokens or setting.tokens
     tokens = setting.micro_batch * length
+    if setting.uses_replay and setting.is_language_model and setting.micro_batch > 1:  # it may join the batch's pass
+        tokens += 2 * min(length, _REPLAY_TOKENS)
     each = DTYPE_BYTES[setting.dtype]
     rows = base.linear_parameters / (base.layers * base.hidden_size**2) or _USUAL_ROWS
     layer_bytes = round(base.hidden_size * (_NORM_BYTES + each * min(_MOST_ROWS, max(_FEWEST_ROWS, rows))))
@@ -255,7 +260,9 @@ def _logits_bytes(tokens: int, base: BaseFacts, setting: StepSetting) -> int:
     """Return the most that the head takes for this many tokens or fewer."""
     row_bytes = FLOAT32_BYTES * base.vocabulary
     tile_bytes = row_bytes * tile_tokens(base.vocabulary, tokens, is_cpu=setting.is_cpu)
-    return LOSS_COPIES * min(tokens * row_bytes, MAX_LOGITS_BYTES if setting.has_whole_logits else tile_bytes)
+    return (_REPLAY_COPIES if setting.uses_replay else _LOSS_COPIES) * min(
+        tokens * row_bytes, MAX_LOGITS_BYTES if setting.has_whole_logits else tile_bytes
+    )
 
 
 def tile_tokens(vocabulary: int, pass_tokens: int, *, is_cpu: bool) -> int:

@@ -1,8 +1,8 @@
 """The training loop of every built-in task, except under DP-SGD (dp/training.py).
 
 Each round has new optimizers and a constant learning rate; the coordinator decays the rate across rounds. On a CPU,
-the same adapter, plan and data give identical bytes, also after a checkpoint. The host waits for the device once per
-step, for the loss, and in float16 also to learn whether the gradients overflowed.
+the same adapter, plan and data give identical bytes, also after a checkpoint. In a language model's default step, the
+host waits for the device once, for the loss, and in float16 also to learn whether the gradients overflowed.
 """
 
 import time

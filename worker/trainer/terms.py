@@ -21,7 +21,7 @@ from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors
 from raflora.worker.trainer.model.packing import has_dropout
 from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.tasks.language.objective import NextToken
-from raflora.worker.trainer.tasks.language.passes import batches_of, costs_on
+from raflora.worker.trainer.tasks.language.passes import Room, batches_of, costs_on
 from raflora.worker.trainer.tasks.language.targets import Text, labeled_targets, loss_on_targets, trimmed
 from raflora.worker.trainer.tasks.objectives import Batch
 from raflora.worker.trainer.tasks.task import Collator
@@ -71,9 +71,10 @@ class Terms:
             passes = self._language_passes(step, batches, weight)
         else:
             passes = [partial(self._batch_loss, batch, weight) for batch in batches]
-        if self._group.is_sharded:  # every pass gathers weights from all processes
-            missing = int(self._group.gather_rows(np.array([len(passes)])).max()) - len(passes)
-            passes += [partial(self._batch_loss, self._collator([self._examples[0]]), 0.0) for _ in range(missing)]
+        if self._group.size > 1:  # a sharded model's passes are made together, and all optimizers need gradients
+            needed = int(self._group.gather_rows(np.array([len(passes)])).max()) if self._group.is_sharded else 1
+            while len(passes) < needed:
+                passes.append(partial(self._batch_loss, self._collator([self._examples[0]]), 0.0))
         pruning = self._options.pruning
         if pruning and self._group.is_first and (kept := shrunk_rank(self._model.rank, pruning.share)):
             passes.append(partial(self._pruning_loss, kept, pruning.penalty))
@@ -83,10 +84,13 @@ class Terms:
         model = self._model
         texts = [text for batch in batches if batch.keys() == _PLAIN_TEXTS for text in _texts_in(batch, weight)]
         replayed, cards = self._further_texts(step)
-        at_once = self._at_once + (len(replayed) + len(cards) if self._has_room else 0)
+        room = Room(self._at_once)
+        if self._has_room:  # as much as the probe measures
+            deck = self._options.flashcards
+            room = Room(self._at_once + len(replayed), deck.max_length if deck else 0)
         # A pass skips the frozen layers only if all of its texts are stored, and a flashcard is new in every step.
         groups = [[*texts, *replayed], cards] if model.frozen_states else [[*texts, *replayed, *cards]]
-        divide = partial(batches_of, base=model.base, costs=costs_on(model.device), at_once=at_once)
+        divide = partial(batches_of, base=model.base, costs=costs_on(model.device), room=room)
         divided = [each for group in groups for each in divide(trimmed(group), shares_tokens=self._shares_tokens)]
         others = [partial(self._batch_loss, batch, weight) for batch in batches if batch.keys() != _PLAIN_TEXTS]
         return [*others, *(partial(loss_on_targets, model.live, *each, model.device) for each in divided)]

@@ -100,6 +100,7 @@ def _fits(length: int, survey: LengthSurvey, config: WorkerConfig, handshake: Ha
         checkpoints_gradients=config.model.gradient_checkpointing,
         is_language_model=target in (Target.TEXT, Target.PREFERENCE),
         has_whole_logits=task.is_encoder_decoder,
+        uses_replay=handshake.uses_replay,
         extra_core_rank=handshake.extra_core_rank,
         uses_adapter_muon=handshake.uses_adapter_muon and not config.personalizes_with_adamw(handshake.model.task),
         is_private=config.policy.privacy is not None,

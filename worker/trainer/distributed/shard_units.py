@@ -36,7 +36,7 @@ def units_of(
 def parameters_of_head(base: nn.Module) -> list[nn.Parameter]:
     """Return the parameters of a language model's head.
 
-    Training uses these weights without calling the head, so they must be gathered with the root model.
+    They are gathered with the root model, since tiles of logits use them after the head has returned, too.
     """
     head = getattr(base, "get_output_embeddings", lambda: None)()
     return [] if head is None else list(head.parameters())

@@ -241,11 +241,12 @@ def _trained(case: Case, model: AdaptedModel, collator: Collator) -> _Measured:
         if case.uses_muon:
             found.cores.setdefault(step, _cores_of(model))
 
-    def exhaust_memory(_layer: Any, inputs: tuple[torch.Tensor, ...]) -> None:
-        if case.runs_out_of_memory and len(inputs[0]) > _FITTING_EXAMPLES:
+    def exhaust_memory(*_: Any) -> None:
+        if case.runs_out_of_memory and found.micro_batch > _FITTING_EXAMPLES:
             torch.empty(_IMPOSSIBLE_BYTES, dtype=torch.uint8, device=model.device)
 
     def work(micro_batch: int) -> None:
+        found.micro_batch = micro_batch
         options = moments.added_to(TrainingOptions(micro_batch)) if moments else TrainingOptions(micro_batch)
         how: dict[str, Any] = {"collator": collator, "report": report, "options": options}
         if case.noise is None:
@@ -256,7 +257,7 @@ def _trained(case: Case, model: AdaptedModel, collator: Collator) -> _Measured:
 
     model.base.get_input_embeddings().register_forward_pre_hook(exhaust_memory)
     with register_optimizer_step_pre_hook(record_gradients):
-        _, found.micro_batch = MicroBatch().fit(work, batch_size=BATCH_SIZE, doing=case.name, device=str(model.device))
+        MicroBatch().fit(work, batch_size=BATCH_SIZE, doing=case.name, device=str(model.device))
     return found
 
 

@@ -382,8 +382,8 @@ def _check_model(model: Any, config: DataConfig) -> None:
     head = model.get_output_embeddings()
     if head is None or isinstance(head, BaseTunerLayer):
         raise ModelError(
-            "target_modules: LoRA on a language model's head (lm_head) is not supported, because the loss bypasses "
-            "that layer to save memory; leave it out, or train it fully with modules_to_save"
+            "target_modules: LoRA on a language model's head (lm_head) is not supported, because the loss computes "
+            "that layer in tiles to save memory; leave it out, or train it fully with modules_to_save"
         )
     with evaluation_mode(model):
         _check_looks_back(model)

@@ -1,7 +1,7 @@
 """Losses over the logits that precede a target token, computed for a few tokens at a time.
 
 The tiles are computed in place of the head's own forward pass, which is when FSDP and ZeRO-3 have gathered its weights.
-No tensor of all logits ever exists, and the host never waits for the device.
+No tensor of all logits ever exists.
 """
 
 from collections.abc import Callable, Mapping
@@ -19,7 +19,7 @@ from torch.utils.checkpoint import checkpoint
 from raflora.worker.device.footprint import tile_tokens
 from raflora.worker.trainer.attributes import override_attributes
 from raflora.worker.trainer.modes import computing_device, evaluation_mode
-from raflora.worker.trainer.tasks.task import IGNORE_INDEX
+from raflora.worker.trainer.tasks.task import IGNORE_INDEX, ModelError
 
 _HUGE_LOGIT = 16384.0  # far above any soft cap, and within the range of float16
 
@@ -71,6 +71,8 @@ def losses_at(live: Any, inputs: Inputs, places: torch.Tensor, loss_of: TileLoss
 
     with override_attributes(head, {"forward": in_tiles}):
         unused = live(**inputs, use_cache=False).logits
+    if not found:
+        raise ModelError(f"{type(base).__name__}: its forward pass does not call its head; choose another base model")
     return found[0] + 0 * unused.sum() if is_sharded else found[0]
 
 

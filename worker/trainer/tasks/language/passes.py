@@ -1,6 +1,6 @@
 """The division of a step's texts into passes through the model, and each pass's inputs. Pure."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Any
@@ -13,6 +13,7 @@ from raflora.worker.trainer.tasks.language.logit_tiles import Inputs
 from raflora.worker.trainer.tasks.language.targets import Targets, Text, joined_targets
 
 _TOKENS_PER_SHARED = 4  # raise a CPU's limit, so that computing a long common beginning again stays cheap
+_TOKENS_PER_REPEATED = 4  # attention keeps a shared token for each text, which takes a fraction of a token's memory
 
 
 @dataclass(frozen=True)
@@ -22,6 +23,14 @@ class PassCosts:
     fixed_tokens: int  # the time of launching its operators
     max_tokens: int | None  # besides a common beginning; more take memory, and hardly make its matrix products faster
     bucket: int  # its lengths are multiples of this, so that few shapes occur
+
+
+@dataclass(frozen=True)
+class Room:
+    """The memory of a pass: so many texts of this length, or of the step's longest if that is more."""
+
+    texts: int
+    length: int = 0
 
 
 CPU = PassCosts(fixed_tokens=32, max_tokens=512, bucket=1)
@@ -34,32 +43,38 @@ def costs_on(device: torch.device) -> PassCosts:
 
 
 def batches_of(
-    texts: Sequence[Text], base: Any, costs: PassCosts, *, at_once: int, shares_tokens: bool
+    texts: Sequence[Text], base: Any, costs: PassCosts, room: Room, *, shares_tokens: bool
 ) -> list[tuple[Inputs, Targets]]:
-    """Return the cheapest passes, of which none has more tokens than `at_once` times the longest text."""
+    """Return the cheapest passes that fit into the memory."""
     if not texts:
         return []
     ordered = sorted(texts, key=lambda text: -len(text.tokens))
-    lengths = [len(text.tokens) for text in ordered]
-    packs = can_pack(base, lengths[0])
+    longest = len(ordered[0].tokens)
+    packs = can_pack(base, longest)
     shared = common_length([text.tokens for text in ordered]) if packs and shares_tokens else 0
-    most = at_once * (lengths[0] - shared)
-    if costs.max_tokens:
-        most = min(most, max(costs.max_tokens, _TOKENS_PER_SHARED * shared))
-    own = [length - shared for length in lengths]
-    parts = [ordered[part] for part in cheapest_parts(own, fixed=costs.fixed_tokens + shared, most=most, packs=packs)]
+    repeated = shared // _TOKENS_PER_REPEATED
+
+    def fits(num_texts: int, own_tokens: int) -> bool:
+        if costs.max_tokens and own_tokens > max(costs.max_tokens, _TOKENS_PER_SHARED * shared):
+            return False
+        return shared + own_tokens + (num_texts - 1) * repeated <= room.texts * max(longest, room.length)
+
+    own = [len(text.tokens) - shared for text in ordered]
+    parts = [ordered[part] for part in _cheapest_parts(own, costs.fixed_tokens + shared, fits, packs=packs)]
     if packs:
         return [_packed(part, costs.bucket, shares_tokens=shares_tokens) for part in parts]
     return [_padded(part, base.config.get_text_config().pad_token_id or 0) for part in parts]
 
 
-def cheapest_parts(lengths: Sequence[int], *, fixed: int, most: int, packs: bool) -> list[slice]:
+def _cheapest_parts(
+    lengths: Sequence[int], fixed: int, fits: Callable[[int, int], bool], *, packs: bool
+) -> list[slice]:
     """Divide falling lengths wherever the limit requires it, or the padding that this saves costs more than a pass."""
     sums = [0, *accumulate(lengths)]
     best: list[tuple[int, list[int]]] = [(0, [0])]  # for the first n texts, the least cost and its boundaries
     for stop in range(1, len(lengths) + 1):
         sizes = [sums[stop] - sums[n] if packs else (stop - n) * lengths[n] for n in range(stop)]
-        starts = [n for n in range(stop) if sizes[n] <= most] or [stop - 1]
+        starts = [n for n in range(stop) if fits(stop - n, sizes[n])] or [stop - 1]
         cost, start = min((best[n][0] + fixed + sizes[n], n) for n in starts)
         best.append((cost, [*best[start][1], stop]))
     return [slice(start, stop) for start, stop in pairwise(best[-1][1])]

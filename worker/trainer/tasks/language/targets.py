@@ -19,8 +19,6 @@ from raflora.worker.trainer.model.packing import Indices
 from raflora.worker.trainer.tasks.language.logit_tiles import Inputs, losses_at
 from raflora.worker.trainer.tasks.task import IGNORE_INDEX
 
-_LEAST_REST = 1e-6  # a smaller difference from 1 is rounding
-
 
 @dataclass(frozen=True)
 class Targets:
@@ -82,14 +80,13 @@ def loss_on_targets(
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the loss of a batch that is on the host, and the part of it that is reported."""
     own = to_device({name: torch.from_numpy(rows) for name, rows in vars(targets).items()}, device)
-    has_rest = bool(targets.rest.any())
 
     def of_tile(logits: torch.Tensor, rows: slice) -> torch.Tensor:
-        listed = logits.log_softmax(dim=1).gather(1, own["tokens"][rows])
-        gains = (listed * own["weights"][rows]).sum(dim=1)
-        if has_rest:
-            rest = (1 - listed.exp().sum(dim=1)).clamp(min=_LEAST_REST)
-            gains = gains + own["rest"][rows] * rest.log()
+        log_probs = logits.log_softmax(dim=1)
+        gains = (log_probs.gather(1, own["tokens"][rows]) * own["weights"][rows]).sum(dim=1)
+        if targets.rest[rows].any():  # one minus the listed tokens' probabilities could round to zero
+            others = log_probs.scatter(1, own["tokens"][rows], torch.finfo(log_probs.dtype).min)
+            gains = gains + own["rest"][rows] * others.logsumexp(dim=1)
         return -gains
 
     losses = losses_at(live, to_device(inputs, device), own["places"], of_tile)
