@@ -15,15 +15,16 @@ from raflora.worker.trainer.process import run
 
 
 def limit_memory(highest_rank, how, most_examples=inf):
-    def check(module, inputs):
-        if not (isinstance(module, LoraLayer) and torch.is_grad_enabled()):
-            return
-        if max(module.r.values()) > int(highest_rank) or len(inputs[0]) > float(most_examples):
+    def check(module, inputs, named, _):
+        is_layer = isinstance(module, LoraLayer)
+        rank = max(module.r.values()) if is_layer else 0
+        examples = len(named["packing"].texts) if "packing" in named else len(inputs[0]) if is_layer else 0
+        if torch.is_grad_enabled() and (rank > int(highest_rank) or examples > float(most_examples)):
             if how == "kill":
                 os.kill(os.getpid(), signal.SIGKILL)
             raise torch.OutOfMemoryError("CUDA out of memory")
 
-    torch.nn.modules.module.register_module_forward_pre_hook(check)
+    torch.nn.modules.module.register_module_forward_hook(check, with_kwargs=True)
 
 
 if __name__ == "__main__":

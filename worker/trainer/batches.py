@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from math import ceil
-from typing import Any
+from typing import Any, cast
 
 import torch
 from accelerate.data_loader import SeedableRandomSampler
@@ -48,7 +48,7 @@ def prepare_ahead(examples: Sequence[Example], numbers: Sequence[int], device: t
     """Let threads prepare these examples, such as images, while a GPU computes."""
     while isinstance(examples, Subset):
         numbers = [examples.indices[number] for number in numbers]
-        examples = examples.dataset
+        examples = cast(Sequence[Example], examples.dataset)
     if isinstance(examples, LazyExamples) and device.type != "cpu":
         examples.expect(numbers)
 

@@ -92,7 +92,7 @@ class TrainingLoop:
                 between()
             with torch.autocast(device.type, dtype, enabled=dtype != torch.float32):
                 objective, reported = compute_losses()
-            self._scale.scaled(objective).backward()
+            torch.autograd.backward(self._scale.scaled(objective))
             self.factors.unfold()
             loss += reported
         return loss

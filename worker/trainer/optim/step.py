@@ -43,7 +43,8 @@ class MuonSteps:
     ) -> None:
         self.optimizer = optimizer
         self.parameters = {each for group in getattr(optimizer, "param_groups", ()) for each in group["params"]}
-        self.parts = [each for each in (optimizer, drift, options.whitening) if isinstance(each, Resumable)]
+        parts = optimizer, drift, options.whitening
+        self.parts: list[Resumable] = [each for each in parts if isinstance(each, Resumable)]
         self._drift = drift
         self._slice_share = slice_share
 

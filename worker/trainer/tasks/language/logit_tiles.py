@@ -4,7 +4,7 @@ The tiles are computed in place of the head's own forward pass, which is when FS
 No tensor of all logits ever exists.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import atanh
@@ -126,7 +126,7 @@ def _without_labels(inputs: Inputs) -> tuple[Inputs, torch.Tensor, torch.Tensor]
 
 
 def _without_logits(
-    tiles: list[Callable[[torch.Tensor], torch.Tensor]], states: torch.Tensor, height: int, *, recomputes: bool
+    tiles: Sequence[Callable[[torch.Tensor], torch.Tensor]], states: torch.Tensor, height: int, *, recomputes: bool
 ) -> torch.Tensor:
     """Return the tiles' losses, and keep no logits for the backward pass."""
     parts = list(zip(tiles, torch.split(states, height), strict=True))
@@ -135,7 +135,7 @@ def _without_logits(
     if recomputes or not states.requires_grad:
         return torch.cat([checkpoint(tile, own, use_reentrant=False) for tile, own in parts])
     losses = []
-    gradients = []
+    gradients: list[torch.Tensor] = []
     for tile, own in parts:  # differentiated at once, which saves a product with the head
         leaf = own.detach().requires_grad_()
         loss = tile(leaf)

@@ -83,7 +83,7 @@ def loss_on_targets(
 
     def of_tile(logits: torch.Tensor, rows: slice) -> torch.Tensor:
         log_probs = logits.log_softmax(dim=1)
-        gains = (log_probs.gather(1, own["tokens"][rows]) * own["weights"][rows]).sum(dim=1)
+        gains: torch.Tensor = (log_probs.gather(1, own["tokens"][rows]) * own["weights"][rows]).sum(dim=1)
         if targets.rest[rows].any():  # one minus the listed tokens' probabilities could round to zero
             others = log_probs.scatter(1, own["tokens"][rows], torch.finfo(log_probs.dtype).min)
             gains = gains + own["rest"][rows] * others.logsumexp(dim=1)
