@@ -95,7 +95,7 @@ $(CPU_TORCH): | $(INSTALLED)
 	  > $@/lib/python$(PYTHON_VERSION)/site-packages/project.pth
 
 # Emulates CUDA tensors in main memory: values are real, and mixing devices or filling a GPU raises an error.
-ON_STAND_IN := OMP_NUM_THREADS=1 PYTHONPATH=$(CURDIR)/tests/stand_in_gpu/site $(CPU_TORCH)/bin/python
+ON_STAND_IN := OMP_NUM_THREADS=1 USE_HUB_KERNELS=NO PYTHONPATH=$(CURDIR)/tests/stand_in_gpu/site $(CPU_TORCH)/bin/python
 test-stand-in-gpu: $(CPU_TORCH)  ## tests/gpu on two emulated GPUs (needs g++ and micromamba), about fifteen minutes
 	$(CPU_TORCH)/bin/python tests/stand_in_gpu/build.py
 	memory=$$(mktemp) && trap "rm -f $$memory" EXIT && STAND_IN_MEMORY=$$memory STAND_IN_GPUS=16000,8000 \

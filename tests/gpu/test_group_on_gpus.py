@@ -84,6 +84,8 @@ def site(folder: Path, order: ModelOrder = VIT_ORDER) -> Path:
     ids=["vit", "vit-sharded", "llama", "llama-sharded"],
 )
 async def test_two_gpus_train_and_evaluate_like_one(order: ModelOrder, shard_base: bool, tmp_path: Path) -> None:
+    if shard_base and torch.__version__ < "2.13":
+        pytest.skip("this torch is too old to shard a base model")
     folder = site(tmp_path, order)
     alone, measured_alone = await adapted(folder, LaunchConfig(), order)
     grouped, measured = await adapted(folder, LaunchConfig(processes=2, shard_base=shard_base), order)

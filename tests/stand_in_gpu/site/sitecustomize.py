@@ -29,7 +29,7 @@ class _Loader(importlib.abc.Loader):
 
 
 class _Finder(importlib.abc.MetaPathFinder):
-    """Finds one module, once, and lets it be executed in another way."""
+    """Finds one module and lets it be executed in another way. A library may look for it long before its import."""
 
     def __init__(self, name: str, execute: Execute, before: Callable[[Any], None] = lambda _: None) -> None:
         self._name = name
@@ -39,7 +39,6 @@ class _Finder(importlib.abc.MetaPathFinder):
     def find_spec(self, name: str, path: Any = None, _: Any = None) -> Any:
         if name != self._name:
             return None
-        sys.meta_path.remove(self)
         spec = importlib.machinery.PathFinder.find_spec(name, path)
         if spec is not None:
             self._before(spec)
