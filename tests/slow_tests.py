@@ -27,6 +27,7 @@ ALWAYS_QUICK = (
     "tests/unit/test_language_pins.py::test_a_pin_has_what_init_writes",
     "tests/unit/test_language_pins.py::test_the_reference_federation",
     "tests/unit/test_recipe_pins.py::",
+    "tests/unit/test_training_step.py::test_a_family",
 )
 ALWAYS_IN_CI = (  # every variant of these backs a promise in the docs
     "tests/integration/test_reference_runs.py::",

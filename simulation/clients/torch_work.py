@@ -50,8 +50,8 @@ from raflora.worker.trainer.measuring.head_statistics import collect_statistics
 from raflora.worker.trainer.measuring.losses import evaluate
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
-from raflora.worker.trainer.replay.conversations import Conversations
 from raflora.worker.trainer.replay.source import ReplaySource
+from raflora.worker.trainer.replay_term import Conversations
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.tasks.language.asked_facts import asked_facts
 from raflora.worker.trainer.tasks.language.causal import pieces_of

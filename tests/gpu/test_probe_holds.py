@@ -26,7 +26,7 @@ from raflora.worker.trainer.model.base_model import load_base  # noqa: E402
 from raflora.worker.trainer.out_of_memory import free_memory  # noqa: E402
 from raflora.worker.trainer.probed_model import ProbedModel  # noqa: E402
 from raflora.worker.trainer.process import _Trainer  # noqa: E402
-from raflora.worker.trainer.replay.conversations import Conversations  # noqa: E402
+from raflora.worker.trainer.replay_term import Conversations  # noqa: E402
 from raflora.worker.trainer.training import train  # noqa: E402
 from raflora.worker.trainer.training_options import TrainingOptions  # noqa: E402
 from raflora.worker.trainer_protocol import DryRun, DryRunDone, Failed, to_line  # noqa: E402

@@ -23,7 +23,7 @@ from raflora.common.changes import upload
 from raflora.common.lora.codec import digest_of, encode
 from raflora.coordinator.aggregation import momentum
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker.trainer.replay import conversations as replay
+from raflora.worker.trainer import replay_term as replay
 
 pytestmark = pytest.mark.torch
 

@@ -23,9 +23,9 @@ from raflora.worker.trainer.checkpoint_files import CheckpointFiles
 from raflora.worker.trainer.general_chat import general_chat, site_chat
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.modes import evaluation_mode
-from raflora.worker.trainer.replay.conversations import Conversations
 from raflora.worker.trainer.replay.source import ReplaySource
 from raflora.worker.trainer.replay.writing import _Turns
+from raflora.worker.trainer.replay_term import Conversations
 from raflora.worker.trainer.tasks.language.logit_tiles import logit_scaling
 from raflora.worker.trainer.tasks.language.objective import LanguageCollator
 from raflora.worker.trainer.tasks.language.passes import GPU, Room, batches_of

@@ -20,8 +20,8 @@ from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate
 from raflora.worker.trainer.model.adapter import load_model, put_lora, write_adapter
 from raflora.worker.trainer.model.folded_factors import folded_factors
-from raflora.worker.trainer.model.packing import FAMILIES, packed
-from raflora.worker.trainer.replay.conversations import Conversations
+from raflora.worker.trainer.packing import FAMILIES, packed
+from raflora.worker.trainer.replay_term import Conversations
 from raflora.worker.trainer.tasks.language import passes
 from raflora.worker.trainer.tasks.task import tokenizer_in
 from raflora.worker.trainer.training import train

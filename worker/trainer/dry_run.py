@@ -36,7 +36,7 @@ from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write
 from raflora.worker.trainer.model.base_model import DIGEST_FILE, device_of
 from raflora.worker.trainer.out_of_memory import failing_in_time, free_memory
 from raflora.worker.trainer.progress import Report
-from raflora.worker.trainer.replay.conversations import Conversations
+from raflora.worker.trainer.replay_term import Conversations
 from raflora.worker.trainer.tasks.task import Collator, length_limit, longest_input, num_embeddings, tokenizer_in
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer.training_options import TrainingOptions

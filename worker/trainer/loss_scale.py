@@ -61,4 +61,5 @@ class LossScale:
         """See Resumable."""
         if "loss_scale" in saved:
             scale, good_steps = saved["loss_scale"].tolist()
-            self._scale, self._good_steps = scale, int(good_steps)
+            self._scale = scale
+            self._good_steps = int(good_steps)

@@ -18,8 +18,8 @@ from raflora.worker.data.loading import Example
 from raflora.worker.trainer.batches import MAX_SEED, to_device
 from raflora.worker.trainer.distributed.group_training import part_of, per_process_batch
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors
-from raflora.worker.trainer.model.packing import has_dropout
 from raflora.worker.trainer.out_of_memory import largest_divisor
+from raflora.worker.trainer.packing import has_dropout
 from raflora.worker.trainer.tasks.language.objective import NextToken
 from raflora.worker.trainer.tasks.language.passes import Room, batches_of, costs_on
 from raflora.worker.trainer.tasks.language.targets import Text, labeled_targets, loss_on_targets, trimmed

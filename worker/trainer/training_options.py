@@ -9,7 +9,7 @@ from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.flashcard_deck import Deck
 from raflora.worker.trainer.optim.core_muon import Whitening
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
-from raflora.worker.trainer.replay.conversations import Conversations
+from raflora.worker.trainer.replay_term import Conversations
 from raflora.worker.trainer.time_limit import StopInTime
 
 

@@ -26,8 +26,8 @@ from raflora.worker.trainer.model.task_files import locate_reference, read_remai
 from raflora.worker.trainer.out_of_memory import MicroBatch
 from raflora.worker.trainer.progress import Progress
 from raflora.worker.trainer.record_digest import digest_of_data
-from raflora.worker.trainer.replay.conversations import Conversations
 from raflora.worker.trainer.replay.source import BATCH, ReplaySource
+from raflora.worker.trainer.replay_term import Conversations
 from raflora.worker.trainer.site_identifiers import SiteIdentifiers
 from raflora.worker.trainer.tasks.task import Preparation
 from raflora.worker.trainer_protocol import REFERENCE_FILE, Collect, Evaluate, Train

@@ -14,8 +14,8 @@ from torch import nn
 from transformers import Cache
 
 from raflora.worker.trainer.model.needed_tokens import DECODERS, per_token_modules
-from raflora.worker.trainer.model.packing import has_dropout
 from raflora.worker.trainer.modes import computing_device
+from raflora.worker.trainer.packing import has_dropout
 
 _MIN_WIDTH = 128  # a narrower model's products are too cheap to be worth skipping
 _MAX_SHARE = 0.8  # of distinct tokens; with more, copying costs about as much as it saves

@@ -1,1 +1,1 @@
-"""The conversations that a chat model's base model writes for replay. conversations.py trains on them."""
+"""The conversations that a chat model's base model writes for replay. replay_term.py trains on them."""

@@ -23,8 +23,8 @@ from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.general_chat import GeneralChat
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import adapters_off
-from raflora.worker.trainer.replay.conversations import Conversations
 from raflora.worker.trainer.replay.writing import write_conversations
+from raflora.worker.trainer.replay_term import Conversations
 from raflora.worker.trainer_protocol import REPLAY_FILE
 
 BATCH = 32

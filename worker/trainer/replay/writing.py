@@ -16,8 +16,8 @@ from raflora.worker.trainer.measuring.generation import default_generation_confi
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.shared_tokens import shared_tokens
 from raflora.worker.trainer.modes import evaluation_mode
-from raflora.worker.trainer.replay.conversations import Conversations
 from raflora.worker.trainer.replay.openings import draw_opening
+from raflora.worker.trainer.replay_term import Conversations
 from raflora.worker.trainer.tasks.task import longest_input
 
 _MIN_TOKENS = 20  # of a first question and its answer

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from raflora.worker.trainer.model.packing import can_pack, common_length, packed
+from raflora.worker.trainer.packing import can_pack, common_length, packed
 from raflora.worker.trainer.tasks.language.logit_tiles import Inputs
 from raflora.worker.trainer.tasks.language.targets import Targets, Text, joined_targets
 

@@ -15,7 +15,7 @@ import torch
 from numpy.typing import NDArray
 
 from raflora.worker.trainer.batches import to_device
-from raflora.worker.trainer.model.packing import Indices
+from raflora.worker.trainer.packing import Indices
 from raflora.worker.trainer.tasks.language.logit_tiles import Inputs, losses_at
 from raflora.worker.trainer.tasks.task import IGNORE_INDEX
 
