@@ -1,8 +1,9 @@
 """The training loop of every built-in task, except under DP-SGD (dp/training.py).
 
-Each round has new optimizers and a constant learning rate; the coordinator decays the rate across rounds. On a CPU,
-the same adapter, plan and data give identical bytes, also after a checkpoint. In a language model's default step, the
-host waits for the device once, for the loss, and in float16 also to learn whether the gradients overflowed.
+Each round has new optimizers. After any warmup, only personalization lowers the learning rate within a round; the
+coordinator lowers it across rounds. On a CPU, the same adapter, plan and data give identical bytes, also after a
+checkpoint. In a language model's default step, the host waits for the device once, for the loss, and in float16 also
+to learn whether the gradients overflowed.
 """
 
 import time
@@ -64,7 +65,7 @@ class TrainingLoop:
             passes = terms.passes(done, batch)
             prepare_ahead(examples, terms.own_examples(following), self.model.device)
             own_loss = self._forward_and_backward(passes, between=partial(self.report, done, total, loss))
-            step_loss = gradient_sum.add_up(own_loss)
+            step_loss = gradient_sum.add_up(own_loss)  # the gradients too, if there are several processes
             self._optimizer_step(done, total, step_loss)
             done += 1
 
@@ -86,14 +87,14 @@ class TrainingLoop:
         device = self.model.device
         dtype = self.model.dtype
         loss = torch.zeros((), device=device)
-        self.factors.fold()
+        self.factors.fold()  # each layer's slice, remainder and core become one pair of factors
         for number, compute_losses in enumerate(passes):
             if number:  # a long step still shows progress, and can be stopped
                 between()
             with torch.autocast(device.type, dtype, enabled=dtype != torch.float32):
                 objective, reported = compute_losses()
             torch.autograd.backward(self._scale.scaled(objective))
-            self.factors.unfold()
+            self.factors.unfold()  # the pairs' gradients go to the parameters
             loss += reported
         return loss
 
@@ -102,12 +103,12 @@ class TrainingLoop:
         plan = self.plan
         if self._scale.unscale(self._trained):
             rate = plan.learning_rate * _schedule(done, total, plan.warmup_steps, decays=self.options.decays)
-            share = self.muon.step(done, total, rate, loss.item)
+            adamw_share = self.muon.step(done, total, rate, read_loss=loss.item)
             if self._adamw:
                 if plan.max_grad_norm > 0:
                     torch.nn.utils.clip_grad_norm_(self._trained, plan.max_grad_norm)
                 for group in self._adamw.param_groups:
-                    group["lr"] = rate * share
+                    group["lr"] = rate * adamw_share
                 self._adamw.step()
         self.muon.correct_drift(total)
         for parameter in self._trained:

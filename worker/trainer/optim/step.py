@@ -48,13 +48,13 @@ class MuonSteps:
         self._drift = drift
         self._slice_share = slice_share
 
-    def step(self, done: int, total_steps: int, rate: float, loss: Callable[[], float]) -> float:
+    def step(self, done: int, total_steps: int, rate: float, read_loss: Callable[[], float]) -> float:
         """Move the matrices by their unclipped gradients. Return the share of `rate` for all other parameters."""
         if self.optimizer is None:
             return 1.0
         for group in self.optimizer.param_groups:
             group.update(lr=rate, done=done, total_steps=total_steps)
-        self.optimizer.step(loss)
+        self.optimizer.step(read_loss)
         return self._slice_share * self.optimizer.damping if isinstance(self.optimizer, CoreMuon) else 1.0
 
     def correct_drift(self, total_steps: int) -> None:
