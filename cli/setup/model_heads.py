@@ -94,7 +94,7 @@ ENCODERS = families_in("""
 ENCODER_DECODERS = families_in("""
     bart bigbird_pegasus blenderbot blenderbot-small led longt5 m2m_100 marian mbart mt5 musicgen musicgen_melody
     mvp pegasus plbart prophetnet t5 t5gemma t5gemma2 trocr umt5 whisper""")
-# Decoders whose loss cannot be computed in tiles from their last hidden states, or has never been.
+# Decoders whose loss in tiles of logits is untested.
 UNSUPPORTED_DECODERS = families_in("""
     git llama4 llama4_text mllama modernbert-decoder recurrent_gemma""")
 # Vision-language families that causal-lm cannot load, and those that place images without a chat template.
