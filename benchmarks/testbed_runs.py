@@ -12,7 +12,7 @@ Transfers take no time.
 """
 
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from math import ceil
 from typing import Any
@@ -27,7 +27,7 @@ from raflora.coordinator.federation.requests import ChangeTraining
 from raflora.coordinator.federation.step import step
 from raflora.coordinator.manifest import Manifest, training_of
 from raflora.simulation.data.population import SimulatedClient
-from raflora.simulation.engine.driver import Setup
+from raflora.simulation.engine.driver import Checkpoint, Setup
 from raflora.simulation.engine.federation import initialize_federation, publish_next
 from raflora.simulation.engine.local_pass import SimulatedSite
 from raflora.simulation.engine.personalization import FinishedFederation
@@ -39,7 +39,13 @@ HOLDOUT = 0.1  # of a site's records, as by default
 _THEN = "then="
 
 
-def federate(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -> FinishedFederation:
+def federate(
+    bed: Testbed,
+    kind: str,
+    words: Sequence[str],
+    global_rank: int,
+    on_evaluation: Callable[[Checkpoint], None] = lambda _: None,
+) -> FinishedFederation:
     """Run all rounds of a federated arm. If it is evaluated, the checkpoint has its best adapter, which sites get."""
     manifest = manifest_of(bed, kind, words, global_rank)
     sites = [replace(site, rank=min(site.rank, manifest.adapter.global_rank)) for site in bed.sites]
@@ -52,6 +58,7 @@ def federate(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) ->
         checkpoint = publish_next(setup, checkpoint).checkpoint
         if checkpoint.state.is_evaluation_due:
             evaluated[checkpoint.state.round] = checkpoint.adapter
+            on_evaluation(checkpoint)
         if checkpoint.state.has_finished and continued:
             request = ChangeTraining(training_of(manifest.training), {}, passes=continued.pop())
             checkpoint = replace(checkpoint, state=step(checkpoint.state, request, checkpoint.now).state)

@@ -1,0 +1,1 @@
+"""The default beside tuned FedAvg and pooled training, on public tasks. See __main__.py."""
