@@ -24,7 +24,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("data", type=Path, help="the folder of the prepared datasets")
     parser.add_argument("--tasks", nargs="*", choices=TASKS, default=TASKS)
     parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=list(LAYOUTS))
-    parser.add_argument("--records", type=int, default=1000, help="of all sites together")
+    parser.add_argument("--records", type=int, default=600, help="of all sites together")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--arms", nargs="+", default=["default", "fedavg", "pooled"])
     parser.add_argument("--results", type=Path, default=Path("runs/yardstick.jsonl"))

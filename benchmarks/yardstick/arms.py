@@ -57,8 +57,11 @@ def run_arm(bed: Testbed, seed: int, arm: str) -> Figures:
     """Return an arm's right answers by site, its loss, and the CPU `seconds` until its models are ready."""
     started = time.process_time()
     match arm.split():
+        case ["default"]:
+            return _default(bed, [f"rounds.seed={seed}", "secure"])
         case ["default", *words]:
-            return _default(bed, [f"rounds.seed={seed}", "secure", *words])
+            finished = federate(bed, "default", [f"rounds.seed={seed}", "secure", *words], GLOBAL_RANK)
+            model = SiteAdapter(finished.checkpoint.adapter, {})
         case ["fedavg", rate, passes]:
             finished = federate(bed, "fedavg", [rate, f"rounds.passes={passes}", f"rounds.seed={seed}"], GLOBAL_RANK)
             model = SiteAdapter(finished.checkpoint.adapter, {})

@@ -15,6 +15,7 @@ FACTS = "facts"
 _SHARES = (0.3, 0.23, 0.17, 0.13, 0.1, 0.07)  # of the records, by topic
 _SCORED = 600
 _WORDINGS = 3  # of each invented fact
+_RECORDS_PER_FACT = 10  # of a task; files of facts are small, and need many passes
 
 
 @dataclass(frozen=True)
@@ -28,7 +29,7 @@ class Draw:
 def draw(task: str, data: Path, *, num_records: int, num_sites: int, seed: int) -> Draw:
     """Give each of six sites a topic, or each of three sites two. The pooled records are the same in both cases."""
     if task == FACTS:
-        train, _, test = invented_facts.price_lists(seed, num_records // _WORDINGS, _WORDINGS)
+        train, _, test = invented_facts.price_lists(seed, num_records // _RECORDS_PER_FACT, _WORDINGS)
         return Draw(_by_site(_by_topic(train), num_sites), _by_site(_by_topic(test), num_sites))
     random = Random(f"{task} {seed}")  # noqa: S311
     pools, tests = (_by_topic(_short(_READERS[task](data / task, split))) for split in ("train", "test"))
@@ -44,12 +45,12 @@ def draw(task: str, data: Path, *, num_records: int, num_sites: int, seed: int) 
 
 
 def _multidogo(folder: Path, split: str) -> list[Record]:
-    return [Record(row["site"], row["request"], row["json"]) for row in _rows(folder, split)]
+    return [Record(row["site"], row["request"], _listed(json.loads(row["json"]))) for row in _rows(folder, split)]
 
 
 def _snips(folder: Path, split: str) -> list[Record]:
     rows = (row for row in _rows(folder, split) if row["intent"] != "SearchCreativeWork")  # one of seven intents
-    return [Record(row["intent"], row["text"], json.dumps(row["slots"], ensure_ascii=False)) for row in rows]
+    return [Record(row["intent"], row["text"], _listed(row["slots"])) for row in rows]
 
 
 def _clinc150(folder: Path, split: str) -> list[Record]:
@@ -72,6 +73,11 @@ _READERS: Mapping[str, Callable[[Path, str], list[Record]]] = {
     "banking77": _banking77,
 }
 TASKS = (*_READERS, FACTS)
+
+
+def _listed(fields: Mapping[str, str]) -> str:
+    """Write them with half of the tokens of JSON."""
+    return ";".join(f" {name.replace('_', ' ')}: {value}" for name, value in fields.items())
 
 
 def _with_label_names(folder: Path, split: str) -> list[tuple[str, str]]:
