@@ -17,7 +17,7 @@
     masked_sums.py     the cost of secure aggregation
     broken_site.py     the effect of update clipping on honest and faulty sites
     leakage.py         what the default leaks on the real sources
-    token_recovery.py  which tokens can be read from a site's sketch, moments and update
+    update_reader.py   which names can be listed from a site's update
     identifiers.py     what `raflora deidentify` finds
     facts.py           right answers on a site's own and on the other sites' facts (invented_facts.py)
     whole_way.py       the time and memory of every command, beside plain_libraries.py

@@ -1,6 +1,6 @@
 """Measure what a rank-4 site needs for a large language model: `python -m benchmarks.large_model`.
 
-The settings come from `raflora init --recipe 4`.
+The settings come from `raflora init`, without compressed changes and replay.
 The worker's own code reads the files of a round, trains two steps in bfloat16
 with gradient checkpointing, writes the update and corrects drift. The model has all its blocks, but its weights are
 zeros and matrix products are skipped, so this measures sizes and counts and no times.
@@ -51,7 +51,6 @@ from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import ClippedGradients, train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, put_lora, read_update, spec_of, write_adapter
 from raflora.worker.trainer.model.task_files import read_drift, read_remainder, read_slice
-from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer.tasks.language import passes
 from raflora.worker.trainer.tasks.registry import task_named
@@ -73,10 +72,11 @@ class Variant:
     trains: bool = True  # False: only the download is measured
 
 
+_ADAMW = "training.optimizer=adamw"
 VARIANTS = {
-    "plain LoRA": Variant(("adapter.download=slice", "adapter.core=false", "training.core_optimizer=adamw")),
+    "plain LoRA": Variant(("adapter.download=slice", "adapter.core=false", _ADAMW)),
     "default": Variant(),
-    "drift correction": Variant(("adapter.core_merge=mean", "adapter.bases=random", "training.drift_correction=true")),
+    "drift correction": Variant((_ADAMW, "training.core_optimizer=muon", "training.drift_correction=true")),
     "fine remainder": Variant(("adapter.remainder=fine", "adapter.global_rank=128"), trains=False),
     "coarse remainder": Variant(("adapter.remainder=coarse", "adapter.global_rank=128"), trains=False),
     "DP-SGD": Variant(uses_dp_sgd=True),
@@ -120,22 +120,23 @@ def measure(folder: Path, shape: str, variant: Variant, given: argparse.Namespac
         str(model.folder),
         "--task",
         TASK,
-        "--recipe=4",
         *variant.init,
     )
-    overrides = (*variant.overrides, f"training.batch_size={given.batch}")
+    overrides = (
+        *variant.overrides,
+        "adapter.transfer=values",
+        "training.replay=false",
+        f"training.batch_size={given.batch}",
+    )
     config = settings_of(CoordinatorConfig, folder / "federation.toml", overrides=overrides)
     manifest = Manifest.of(config, model.spec, "")
-    sends_moments = manifest.adapter.merges_by_moments and not variant.uses_dp_sgd
-    request = replace(_download(folder, manifest), sends_moments=sends_moments)
+    request = _download(folder, manifest)
     found = {}
     found["download"] = sum(path.stat().st_size for path in folder.glob("*.download"))
     if variant.trains and manifest.corrects_drift and not variant.uses_dp_sgd:
         request, drift = _correct_drift(folder, manifest, request)
         found |= drift
     found |= _train(model, request, variant, given) if variant.trains else {}
-    if variant.trains and manifest.adapter.has_data_bases and not variant.uses_dp_sgd:
-        found["sketch, once"] = manifest.sketch_layout(RANK).size_bytes
     planned = _planned(folder, variant, overrides, given)
     return {
         key: value
@@ -239,9 +240,6 @@ def _train(model: AdaptedModel, request: Train, variant: Variant, given: argpars
         own, remainder, drift = (read(request, model.spec) for read in (read_slice, read_remainder, read_drift))
         has_core = bool(request.extra_core_rank) and not variant.uses_dp_sgd
         write_adapter(model, own, scaling=request.scaling, remainder=remainder, has_extra_core=has_core, drift=drift)
-        moments = InputMoments(model) if request.sends_moments else None
-        if moments:
-            how["options"] = moments.added_to(how["options"])
         if request.trains_core:
             summed = Summed(examples, [[number] for number in range(len(examples))], collator)
             values = clipped_sum(model, summed, SumRequest(Query.GRADIENTS, 1.0), given.batch, report)
@@ -260,7 +258,6 @@ def _train(model: AdaptedModel, request: Train, variant: Variant, given: argpars
                 _held = ClippedGradients(model, collator, collected, 1)._gradients(examples[:1])
                 found["one example's gradients"] = meter.live_bytes - before
     update = read_update(model, extra_core_rank=request.extra_core_rank)
-    update = replace(update, tensors={**update.tensors, **(moments.factors() if moments else {})})
     return {"upload": len(encode(update, WireDtype(request.wire_dtype)))} | found
 
 
@@ -277,7 +274,6 @@ def _planned(folder: Path, variant: Variant, overrides: Sequence[str], given: ar
     return {
         "download": exact["slice_bytes"] + exact["remainder_bytes"],
         "upload": exact["update_bytes"],
-        "sketch, once": exact.get("sketch_bytes"),
         "memory": estimated["memory_bytes"] - exact["base_bytes"] - estimated["framework_bytes"],
         "drift, disk": exact.get("drift_disk_bytes"),
     }

@@ -18,13 +18,12 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
+from benchmarks.common.large_llama import BLOCKS, GLOBAL_RANK, HIDDEN_SIZE, config_of, spec_of
 from benchmarks.common.library_calls import LibraryCalls
 from benchmarks.common.processes import Coordinator, Program
 from benchmarks.common.report import print_table
 from benchmarks.common.usage import MIB, forget_peak, main_thread_cpu_seconds, tree_cpu_seconds, usage_of
-from benchmarks.run_traffic import BLOCKS, GLOBAL_RANK, HIDDEN_SIZE, config_of, spec_of
 from raflora.cli.planning.round_time import coding_seconds, merge_seconds
-from raflora.common.recipe.defaults import RECIPE_5
 from raflora.common.system.memory import keep_memory_flat
 
 _WARM_UP_ROUNDS = 3
@@ -70,7 +69,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def _planned(mode: str, given: argparse.Namespace) -> dict[str, float]:
     """Return the estimates of `raflora plan` for one core, which compare with CPU seconds."""
-    config = config_of(RECIPE_5, is_masked=mode == "secure", hidden_size=given.hidden_size)
+    config = config_of(is_masked=mode == "secure", hidden_size=given.hidden_size)
     if given.method and mode == "plain":
         config = config.model_copy(
             update={"aggregation": config.aggregation.model_copy(update={"method": given.method})}
@@ -126,7 +125,7 @@ def _measure(python: str, mode: str, given: argparse.Namespace) -> dict[str, flo
 
 
 def _settings(python: str, mode: str, given: argparse.Namespace) -> dict[str, Any]:
-    settings = config_of(RECIPE_5, is_masked=mode == "secure").model_dump(mode="json", exclude_defaults=True)
+    settings = config_of(is_masked=mode == "secure").model_dump(mode="json", exclude_defaults=True)
     command = python, "-P", "-c", _DEFAULTS, mode, str(spec_of(BLOCKS, given.hidden_size).per_rank)
     settings["aggregation"] = json.loads(subprocess.check_output(command))["aggregation"]
     if given.method and mode == "plain":

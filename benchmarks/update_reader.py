@@ -1,4 +1,4 @@
-"""Which names can be listed from recipe 5's updates: `python -m benchmarks.token_recovery --updates`.
+"""Which names can be listed from recipe 5's updates: `python -m benchmarks.update_reader`.
 
 Sites train SmolLM2 at rank 64 on short invented records. Each has a name that occurs nowhere else, in its prompt or in
 its answer. The reader has the base model and the initial adapter, and knows no record. The rows by which a lora_A
@@ -13,6 +13,7 @@ The arm `weights RECORDS RECORDS ...` trains the first planned round of sites of
 reads their sum under balanced weights and under weights by records, and counts the last site's names apart.
 """
 
+import argparse
 import json
 import random
 import re
@@ -38,6 +39,7 @@ from raflora.common.changes.upload import encode_change, expand_change
 from raflora.common.lora import codec
 from raflora.common.lora.adapter import Adapter, Array
 from raflora.common.recipe.update_weight import update_weight
+from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import default_settings, round_lengths
 from raflora.coordinator.manifest import Manifest
@@ -50,6 +52,7 @@ from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import Example
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
+from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import ModelOrder
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -146,6 +149,17 @@ class _RecordingWork(TorchWork):
         update = super().train(task)
         self.first.setdefault(task.client.client_id, (task, update.adapter))
         return update
+
+
+def main() -> None:
+    """Run the arms that have no result yet, and print all."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("arms", nargs="*", metavar="ARM", help=f"default: {', '.join(ARMS)}")
+    parser.add_argument("--results", type=Path, default=Path("runs/update-recovery.jsonl"))
+    given = parser.parse_args()
+    silence_libraries()
+    set_up_logs("text", "error")
+    report(given.arms or ARMS, given.results)
 
 
 def report(arms: Sequence[str], results: Path) -> None:
@@ -364,3 +378,7 @@ def _new_rows(start: Adapter, adapter: Adapter) -> dict[Place, Array]:
         )
         for place in PLACES
     }
+
+
+if __name__ == "__main__":
+    main()

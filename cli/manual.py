@@ -50,8 +50,6 @@ _TOPICS = {
     "table-to-model": "columns csv prompt-response spreadsheet table two-columns",
     "llama-cpp": "gguf llama.cpp modelfile ollama",
     "local-federation": "demo try-it",
-    "method#bases-from-the-data": "bases basis-sketch",
-    "method#merging-by-input-moments": "core_merge input-moments regmean",
     "method#core-matrix": "core core-matrix fed-sb",
     "method#muon-and-the-step-size": "muon",
     "method#server-momentum": "server-momentum",

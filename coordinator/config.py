@@ -15,7 +15,6 @@ from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.remainder import Precision
 from raflora.common.modes import Protection
 from raflora.common.recipe.round_plan import MAX_EPOCH_PARTS
-from raflora.common.reports.quantities import BASIS_SKETCH, INPUT_MOMENTS, Quantity
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
 from raflora.common.tasks import task_spec
@@ -25,6 +24,7 @@ from raflora.common.telemetry.trackers import TrackingConfig
 from raflora.common.text.durations import NO_LIMIT, parse_duration
 from raflora.coordinator.aggregation.method import MethodOptions, Shrinkage
 from raflora.coordinator.federation.rules import RankPolicy
+from raflora.coordinator.migrate import current_section
 from raflora.coordinator.server_config import LimitsConfig, ServerConfig, StoreConfig
 from raflora.coordinator.tasks import Task, default_loss_metric, labels_error
 
@@ -105,22 +105,14 @@ class AdapterConfig(Section):
     remainder: Precision = "coarse"
     """Precision of the frozen ranks with `download = "whole"`. `coarse`: 2.7 bits per value. `fine`: 5.3 bits, with
     which low-rank sites train and score better. `ternary`: 1.6 bits. `rotated`: 1.6 bits, with less error for
-    `bases = "data"`. `raflora init` writes `fine`, or another for a large model in recipe 4."""
+    directions whose values differ widely. `raflora init` writes `fine`, or another for a large model in recipe 4."""
     transfer: Literal["values", "changes"] = "values"
     """What travels in each round. `values`: the factors themselves. `changes`: their changes in about 2 bits per value,
-    or 8 bits in a secure sum. `changes` applies only with `training.optimizer = "muon"`, `download = "whole"` and
-    `core_merge = "mean"`. `raflora init` writes it for recipe 5."""
+    or 8 bits in a secure sum. `changes` applies only with `training.optimizer = "muon"` and `download = "whole"`.
+    `raflora init` writes it for recipe 5."""
     core: bool = False
     """Have every site, whatever its rank, also train a small core matrix that mixes all directions of the global
     adapter. Requires `download = "whole"`. `raflora init` enables it."""
-    core_merge: Literal["mean", "moments"] = "mean"
-    """How the sites' core matrices are combined. `mean`: their weighted mean. `moments`: each input direction is
-    averaged over the sites that have data in it, for which sites also send input moments. It applies only with
-    `core`. `init --recipe 4` writes `moments` for `causal-lm` and `image-text-to-text`."""
-    bases: Literal["random", "data"] = "random"
-    """The directions of the initial adapter, between which core matrices are trained. `data`: estimated from a sketch
-    that each site sends before round 1. It applies only with `core`, and cannot be combined with a closed-form head. A
-    warm start keeps its own directions. `init --recipe 4` writes `data` with `core_merge = "moments"`."""
     head: Literal["trained", "closed-form"] = "trained"
     """How the classification head in `modules_to_save` is fitted. `trained`: by gradient descent, with the adapter.
     `closed-form`: computed from feature statistics that each site sends once, and then frozen. This has no effect
@@ -144,38 +136,15 @@ class AdapterConfig(Section):
         """Whether every site downloads the full adapter, including the directions that it does not train."""
         return self.download == "whole"
 
-    @property
-    def merges_by_moments(self) -> bool:
-        """Whether the sites are asked for the input moments of their core matrices."""
-        return self.core and self.core_merge == "moments"
-
-    @property
-    def has_data_bases(self) -> bool:
-        """Whether the sites are asked for a basis sketch before round 1."""
-        return self.core and self.bases == "data"
-
-    @property
-    def asked_quantities(self) -> dict[Quantity, bool]:
-        """Whether the sites are asked for each of the quantities that this section decides on."""
-        return {INPUT_MOMENTS: self.merges_by_moments, BASIS_SKETCH: self.has_data_bases}
-
     @model_validator(mode="before")
     @classmethod
     def _reject_unsupported_peft_options(cls, content: Any) -> Any:
         given = content if isinstance(content, dict) else {}
         if refused := [f"{key}: {UNSUPPORTED_LORA_OPTIONS[key]}" for key in given if key in UNSUPPORTED_LORA_OPTIONS]:
             raise ValueError("; ".join(refused))
-        if not given.get("initial"):
-            return content
-        # Head statistics and basis sketches describe the base model without any adapter.
-        unused = (("head", "closed-form"), ("bases", "data"))
-        return {key: value for key, value in content.items() if (key, value) not in unused}
-
-    @model_validator(mode="after")
-    def _validate_core_settings(self) -> AdapterConfig:
-        if self.has_data_bases and self.head == "closed-form":
-            raise ValueError("bases 'data' cannot be combined with head 'closed-form'; remove one of them")
-        return self
+        if given.get("initial"):  # head statistics describe the base model without any adapter
+            content = {key: value for key, value in given.items() if (key, value) != ("head", "closed-form")}
+        return current_section("adapter", content)
 
     @field_validator("target_modules", "modules_to_save")
     @classmethod
@@ -344,7 +313,7 @@ class MethodConfig(Section):
     momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = 0.0
     """Server momentum: the fraction of the global adapter's previous change that is added to each round's aggregate.
     It applies from round 3. `auto` chooses it from the method, sites and classes. 0: no momentum. `raflora init`
-    writes `auto`, except with input moments, for multi-label classification and with `--method core`."""
+    writes `auto`, except for multi-label classification and with `--method core`."""
 
     @property
     def options(self) -> MethodOptions:
@@ -378,9 +347,6 @@ class AggregationConfig(MethodConfig):
     secure_reports: bool = False
     """With secure aggregation, also sum the sites' metrics, class counts, calibration sums and data summaries securely.
     Without it, the coordinator reads each site's metrics and gets no class counts. `raflora init` sets it."""
-    wide_cores: bool = False
-    """In a secure sum with input moments, send the core matrices in 32 bits if the plan has more than 128 steps on a
-    site's records. 16 bits round them coarsely there. `raflora init` sets it where cores are merged by moments."""
     epsilon: float | None = Field(default=None, gt=0, le=100)
     """Make this a private federation, and propose this privacy budget to each site that joins. Sites then send noised
     sums in place of head statistics, updates and metrics. Requires `secure_reports` and the method `core`.
@@ -397,6 +363,11 @@ class AggregationConfig(MethodConfig):
     def protection(self) -> Protection:
         """What the coordinator sees of a site's updates."""
         return Protection.of(is_masked=self.masked, is_noised=bool(self.epsilon))
+
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_retired_settings(cls, content: Any) -> Any:
+        return current_section("aggregation", content)
 
 
 class TrainingConfig(Section):
@@ -417,8 +388,8 @@ class TrainingConfig(Section):
     """Number of epochs per round, over the local data or its current part. Used when `local_steps` is 0."""
     epoch_parts: int = Field(default=1, ge=1, le=MAX_EPOCH_PARTS)
     """Number of parts into which each site splits its records. A round trains on the next part. Each has at least four
-    batches, so a small site has fewer. It needs `optimizer = "muon"`, or Muon for cores that are merged by moments,
-    and no `local_steps`. `raflora init` writes 3 for a language model."""
+    batches, so a small site has fewer. It needs `optimizer = "muon"` and no `local_steps`.
+    `raflora init` writes 3 for a language model."""
     batch_size: int = Field(default=16, ge=1)
     """Batch size: the number of examples per optimizer step."""
     weight_decay: float = Field(default=0.0, ge=0)

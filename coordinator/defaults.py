@@ -8,23 +8,15 @@ from math import ceil
 from typing import Any, Literal
 
 from raflora.common.lora.adapter import MAX_NUMBERS
-from raflora.common.recipe.defaults import (
-    CUSTOM_SCRIPT,
-    LANGUAGE_MODEL,
-    Defaults,
-    RecipeChoice,
-    defaults_of,
-    new_defaults,
-)
-from raflora.common.recipe.versions import FIRST
+from raflora.common.recipe.defaults import CUSTOM_SCRIPT, RECIPE_5, Defaults, defaults_of
+from raflora.common.recipe.versions import FOURTH
 from raflora.common.tasks import WHISPER_TOKENS, Input, task_spec
 
 # From this many LoRA parameters per rank, which a model of about 1.5B has, a download with a fine remainder would take
 # about 100 MB. docs/decisions/0040 has the alternatives.
 LARGE_MODEL = 1_000_000
-_USUAL_RANK = 128  # a row's higher rank is for a model that is known to be wide enough, and to stay below that size
+_USUAL_RANK = 128
 _TERNARY_RANK = 120  # a rank-4 site then downloads less than four times its slice
-_ROTATED_RANK = 112  # the same over a language model's whole run in recipe 4
 _MAX_LORA_NUMBERS = MAX_NUMBERS - MAX_NUMBERS // 16  # leaves room for modules_to_save
 
 type Section = dict[str, Any]
@@ -38,14 +30,13 @@ def default_settings(
     masked: bool = False,
     per_rank: int = 0,
     is_warm: bool = False,
-    recipe: RecipeChoice = "5",
 ) -> dict[str, Section]:
     """Return [adapter], [aggregation] and [training], by section name.
 
     The width of the narrowest layer and the number of LoRA parameters per rank limit the global rank; 0 means unknown.
     A large model gets a smaller download, except in a warm start, where that would degrade the given adapter.
     """
-    row = new_defaults(task, recipe)
+    row = defaults_of(task)
     if method == "core":  # its bases are frozen, so it needs larger steps than LoRA factors
         settings = {
             "adapter": _section(global_rank=_fitting_rank(256, narrowest_layer, per_rank), wire_dtype="bfloat16"),
@@ -65,20 +56,18 @@ def row_settings(
     """Return the sections of `default_settings` for this row."""
     has_muon = row.optimizer == "muon"
     has_changes = row.transfer == "changes"
-    is_small = 0 < per_rank * row.rank < LARGE_MODEL * _USUAL_RANK and narrowest_layer >= row.rank and not is_warm
-    rank = _fitting_rank(row.rank if is_small else min(row.rank, _USUAL_RANK), narrowest_layer, per_rank)
+    rank = _fitting_rank(_USUAL_RANK, narrowest_layer, per_rank)
     is_large = per_rank >= LARGE_MODEL and not is_warm
     rank = min(rank, row.large_model_rank) if is_large else rank
     # With changes, the remainder is downloaded only once, with the final adapter.
     remainder = "coarse" if is_large and not has_changes else "fine"
     if remainder == "coarse" and rank > _TERNARY_RANK:
-        rank, remainder = (_ROTATED_RANK, "rotated") if row.is_language_model else (_TERNARY_RANK, "ternary")
+        rank, remainder = _TERNARY_RANK, "ternary"
     adapter = _section(
         global_rank=rank,
         download="whole",
         remainder=remainder,
         core=True,
-        **row.core_settings | ({"bases": None} if is_warm else {}),  # a warm start keeps its own directions
         head=row.head and "closed-form",
         wire_dtype="bfloat16",
         transfer=has_changes and "changes",
@@ -87,7 +76,6 @@ def row_settings(
         method=(masked or (per_rank >= LARGE_MODEL and has_changes)) and "raflora-factors",
         masked=masked,
         secure_reports=masked,
-        wide_cores=masked and row.merge != "mean",
         shrinkage="sqrt-share",
         step_weights=has_muon and "balanced",
         momentum=row.momentum and "auto",
@@ -110,10 +98,10 @@ def private_settings(
 ) -> dict[str, Section]:
     """Return the same sections for a private federation."""
     row = defaults_of(task)
-    is_language_model = row is LANGUAGE_MODEL
+    is_language_model = row is RECIPE_5
     rank = _fitting_rank(_USUAL_RANK if is_language_model else 32, narrowest_layer, per_rank)
     step = _section(private_step="orthogonal", momentum=0.5) if is_language_model else _section(momentum=0.7)
-    replay = new_defaults(task).uses_replay  # for the sites' personalization
+    replay = row.uses_replay  # for the sites' personalization
     return {
         "adapter": _section(global_rank=rank, head=row.head and "closed-form"),
         "aggregation": _section(method="core", masked=True, secure_reports=True, epsilon=_plain(epsilon), **step),
@@ -122,24 +110,19 @@ def private_settings(
 
 
 def default_rounds(
-    task: str,
-    method: str = "raflora",
-    *,
-    is_warm: bool = False,
-    passes: float | None = None,
-    recipe: RecipeChoice = "5",
+    task: str, method: str = "raflora", *, is_warm: bool = False, passes: float | None = None
 ) -> Section:
     """Return the settings of [rounds] that say how long to train. A warm start has no closed-form head."""
-    row = new_defaults(task, recipe)
+    row = defaults_of(task)
     if method == "core" or (row.head and (is_warm or not task)):
         row = CUSTOM_SCRIPT  # its rounds suit a head that is trained
-    lengths = {} if method == "core" else round_lengths(task, recipe, has_own_passes=bool(passes))
+    lengths = {} if method == "core" else round_lengths(task, has_own_passes=bool(passes))
     return {"passes": _plain(passes or row.rounds / row.parts), **lengths}
 
 
-def round_lengths(task: str, recipe: RecipeChoice = "5", *, has_own_passes: bool = False) -> Section:
+def round_lengths(task: str, *, has_own_passes: bool = False) -> Section:
     """Return the settings of [rounds] that say how the rounds are planned."""
-    row = new_defaults(task, recipe)
+    row = defaults_of(task)
     return _section(
         max_passes=not has_own_passes and row.max_passes,
         min_records=row.min_round_records,
@@ -150,7 +133,7 @@ def round_lengths(task: str, recipe: RecipeChoice = "5", *, has_own_passes: bool
 
 def private_rounds(num_classes: int, passes: float | None = None) -> Section:
     """Return a private federation's settings of [rounds]. The more classes, the more of the work its head does."""
-    every = 5 if num_classes <= FIRST.few_classes else 3 if num_classes < FIRST.many_classes else 2
+    every = 5 if num_classes <= FOURTH.few_classes else 3 if num_classes < FOURTH.many_classes else 2
     rounds = ceil(passes or 3 * every)  # each is one pass
     return {"num_rounds": rounds, "evaluate_every": ceil(rounds / 3)}
 

@@ -21,15 +21,13 @@ from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.lora.statistics_file import StatisticsLayout
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
-from raflora.common.moments_and_sketches.basis_sketch import sketch_layout
-from raflora.common.moments_and_sketches.moments import with_moments
 from raflora.common.privacy.queries import gradient_size
 from raflora.common.recipe.defaults import defaults_of
 from raflora.common.recipe.rules import rate_below_head, rate_in_long_run
 from raflora.common.recipe.step_size import RoundFacts, core_divisor, planned_step
 from raflora.common.recipe.versions import LATEST, VERSIONS, WITH_ADAPTER_MUON, Recipe, name_for_sites, recipe_named
 from raflora.common.secure_aggregation.quantization import steps_of
-from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes
+from raflora.common.secure_aggregation.vectors import vector_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.common.text.text_files import read_text
 from raflora.coordinator.aggregation.closed_form_head import with_identity_hidden_layers
@@ -48,7 +46,7 @@ from raflora.coordinator.config import (
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import PartialSteps
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.migrate import OMITTED_OF_WARM_START, OMITTED_SETTINGS
+from raflora.coordinator.migrate import OMITTED_OF_WARM_START, OMITTED_SETTINGS, Retired, retired_in
 
 FORMAT = 1  # the manifest's format version; a coordinator rejects unknown versions
 FROZEN_SECTIONS = ("model", "adapter", "rounds", "ranks", "aggregation", "training")
@@ -132,6 +130,7 @@ class Manifest:
     recovery: RecoveryConfig = field(default_factory=RecoveryConfig)
     warm_start: WarmStart | None = None
     recipe_name: str = ""  # see `recipe_named`; empty if no part of the recipe is used
+    retired: Retired = field(default_factory=Retired)
 
     @classmethod
     def of(cls, config: CoordinatorConfig, spec: AdapterSpec, base_model_digest: str) -> Self:
@@ -150,7 +149,10 @@ class Manifest:
                 "base_model_digest": self.base_model_digest,
                 "modules": [[m.name, m.out_features, m.in_features] for m in self.spec.modules],
                 "tensors": [[t.name, list(t.shape)] for t in self.spec.tensors],
-                **frozen_settings(self),
+                **{
+                    name: {**each, **self.retired.settings.get(name, {})}
+                    for name, each in frozen_settings(self).items()
+                },
                 **({"warm_start": self.warm_start.content} if self.warm_start else {}),
                 **({"recipe": self.recipe_name} if self.recipe_name else {}),
             },
@@ -185,6 +187,7 @@ class Manifest:
                 ),
                 warm_start=TypeAdapter(WarmStart | None).validate_python(fields.get("warm_start")),
                 recipe_name=fields.get("recipe", ""),
+                retired=retired_in(fields),
             )
         except ValidationError as error:
             first = error.errors(include_url=False)[0]
@@ -245,41 +248,23 @@ class Manifest:
         return bool(self.muon_ratio) and self.training.drift_correction
 
     @property
-    def uses_moments(self) -> bool:
-        """Whether Muon whitens the inputs of the core matrices, which are then weighted by records alone."""
-        return bool(self.muon_ratio and self.recipe.uses_moments) and self.adapter.merges_by_moments
-
-    @property
     def omits_step_weights(self) -> bool:
-        """Whether the recipe weights this task's core matrices by records alone, even without input moments."""
-        needs_them = self.recipe.step_weights_for_all or defaults_of(self.model.task).step_weights
-        return bool(self.muon_ratio) and not needs_them
+        """Whether the recipe weights this task's core matrices by records alone."""
+        return bool(self.muon_ratio) and not defaults_of(self.model.task).step_weights
 
     @property
     def epoch_parts(self) -> int:
         """The number of rounds that share an epoch."""
-        return self.training.epoch_parts if self.uses_moments or self.recipe.splits_epochs else 1
+        return self.training.epoch_parts if self.recipe.splits_epochs or self.retired.has_parts else 1
 
     @cached_property
     def update_spec(self) -> AdapterSpec:
         """The spec of an update: `trained_spec`, plus any core matrices that are trained alongside the slices."""
         return update_spec(self.spec, self.trained_parts, self.adapter.global_rank)
 
-    @cached_property
-    def spec_with_moments(self) -> AdapterSpec:
-        """The spec of an update that also holds input moments. `update_spec` if the federation asks for none."""
-        is_asked = self.adapter.merges_by_moments
-        return with_moments(self.update_spec, self.adapter.global_rank) if is_asked else self.update_spec
-
-    def update_layout(self, rank: int, *, has_moments: bool = False) -> Layout:
+    def update_layout(self, rank: int) -> Layout:
         """Return the file layout of an update at this rank."""
-        return self._layout(self.spec_with_moments if has_moments else self.update_spec, rank)
-
-    def has_moments(self, rank: int, size_bytes: int) -> bool:
-        """Return whether an update of this rank and size holds input moments, which a site need not send."""
-        may_be_wide = self.protection.is_masked and self.aggregation.wide_cores
-        extra = 0, wide_core_bytes(self.spec, self.adapter.global_rank) * may_be_wide
-        return self.adapter.merges_by_moments and size_bytes - self.update_bytes(rank, has_moments=True) in extra
+        return self._layout(self.update_spec, rank)
 
     def first_adapter(self) -> Adapter:
         """Return the untrained initial adapter. Raises WrongRank if the global rank does not fit the layers."""
@@ -305,10 +290,6 @@ class Manifest:
         assert self.closed_form_layer is not None, "the federation has no closed-form head"  # noqa: S101
         return StatisticsLayout(self.closed_form_layer, sums_impurity=self.adapter.core)
 
-    def sketch_layout(self, rank: int) -> Layout:
-        """Return the file layout of the basis sketch of a client with this rank."""
-        return sketch_layout(self.spec, rank, self.adapter.global_rank, self.adapter.wire_dtype)
-
     @property
     def global_layout(self) -> Layout:
         """The file layout of the stored global adapter, which is in float32."""
@@ -330,11 +311,11 @@ class Manifest:
             self._layouts.clear()
         return self._layouts.setdefault((id(spec), rank), Layout(spec, rank, self.adapter.wire_dtype))
 
-    def update_bytes(self, rank: int, *, has_moments: bool = False) -> int:
+    def update_bytes(self, rank: int) -> int:
         """Return the number of bytes that a client of this rank uploads per round."""
         if self.protection is Protection.PRIVATE:
             return WIDE_WORD_BYTES * gradient_size(self.spec, rank)
-        layout = self.update_layout(rank, has_moments=has_moments)
+        layout = self.update_layout(rank)
         if self.uploads_changes:
             return ChangeLayout(layout).size_bytes
         return vector_bytes(layout.spec, rank) if self.protection.is_masked else layout.size_bytes
@@ -454,7 +435,6 @@ class Manifest:
             learning_rate=rate,
             skew=head.skew_factor,
             corrected_sites=num_sites if self.corrects_drift else 0,
-            has_data_bases=self.uses_moments or (self.adapter.has_data_bases and bool(head.counted)),
         )
         return replace(
             plan,
@@ -466,7 +446,6 @@ class Manifest:
             skew_factor=factor if factor < 1 else 0.0,
             corrects_drift=self.corrects_drift or training.has_few_records,
             recipe_name=name_for_sites(self.recipe_name),
-            uses_moments=self.uses_moments,
             epoch_parts=self.epoch_parts if self.epoch_parts > 1 else 0,
             part_number=max(0, round_number - 1) if self.epoch_parts > 1 else 0,
             omits_step_weights=self.omits_step_weights,
@@ -514,8 +493,7 @@ def epoch_parts_of(source: Manifest | CoordinatorConfig) -> int:
     """Return `Manifest.epoch_parts`, also for the settings of a new federation."""
     if isinstance(source, Manifest):
         return source.epoch_parts
-    has_parts = source.adapter.merges_by_moments and source.training.core_optimizer == "muon"
-    return source.training.epoch_parts if has_parts or recipe_of(source).splits_epochs else 1
+    return source.training.epoch_parts if recipe_of(source).splits_epochs else 1
 
 
 def recipe_of(source: Manifest | CoordinatorConfig) -> Recipe:
@@ -544,8 +522,7 @@ def trained_parts_of(source: Manifest | CoordinatorConfig) -> TrainedParts:
 def transfers_changes(source: Manifest | CoordinatorConfig) -> bool:
     """Return whether `adapter.transfer = "changes"` applies."""
     adapter = source.adapter
-    is_possible = adapter.gives_whole_adapter and not adapter.merges_by_moments
-    return adapter.transfer == "changes" and is_possible and recipe_of(source).transfers_changes
+    return adapter.transfer == "changes" and adapter.gives_whole_adapter and recipe_of(source).transfers_changes
 
 
 def remainder_bytes(spec: AdapterSpec, adapter: AdapterConfig, rank: int) -> int:

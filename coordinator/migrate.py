@@ -5,9 +5,10 @@ the manifest's digest.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+from raflora.common.recipe.versions import FOURTH
 from raflora.common.reports import answer_scores
 from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, STOPPED, VALID_JSON, AnswerScore
 from raflora.common.reports.sums import LEAKAGE
@@ -26,8 +27,6 @@ OMITTED_SETTINGS: Mapping[tuple[str, str], Any] = {
     ("adapter", "remainder"): "coarse",
     ("adapter", "transfer"): "values",
     ("adapter", "core"): False,
-    ("adapter", "core_merge"): "mean",
-    ("adapter", "bases"): "random",
     ("adapter", "head"): "trained",
     ("rounds", "passes"): None,
     ("training", "optimizer"): "adamw",
@@ -39,7 +38,6 @@ OMITTED_SETTINGS: Mapping[tuple[str, str], Any] = {
     ("aggregation", "momentum"): 0.0,
     ("aggregation", "masked"): False,
     ("aggregation", "secure_reports"): False,
-    ("aggregation", "wide_cores"): False,
     ("aggregation", "step_weights"): False,
     ("aggregation", "epsilon"): None,
     ("aggregation", "private_step"): "normalized",
@@ -47,6 +45,50 @@ OMITTED_SETTINGS: Mapping[tuple[str, str], Any] = {
     ("aggregation", "max_change"): None,
 }
 OMITTED_OF_WARM_START = ("chat_template", "is_reference")  # likewise, if they are unset
+
+# The settings of input moments and basis sketches, by section. A manifest keeps them; a settings file may too.
+_RETIRED_SETTINGS = {"adapter": ("core_merge", "bases"), "aggregation": ("wide_cores",)}
+_RETIRED_OF_REPORT = ("lacks_moments", "updates_without_moments")
+_EARLIER_RECIPES = ("", "1", "2", "3")  # they are read as recipe 4
+
+
+@dataclass(frozen=True)
+class Retired:
+    """What a stored manifest says of rules that are gone."""
+
+    settings: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)  # by section, for the manifest's digest
+    has_data_bases: bool = False  # the sites may have sent basis sketches
+    has_parts: bool = False  # moments gave recipe 4 parts of an epoch, without which a round would train on more
+    changes_uploads: bool = False  # what the sites sent under those rules cannot be merged under today's
+
+
+def retired_in(manifest: Mapping[str, Any]) -> Retired:
+    """Return what the JSON of a stored manifest has of them."""
+    found = {name: {k: v for k, v in manifest[name].items() if k in keys} for name, keys in _RETIRED_SETTINGS.items()}
+    adapter = manifest["adapter"]
+    has_cores = adapter.get("core", False)
+    has_muon = has_cores and manifest["training"].get("core_optimizer") == "muon"
+    # Recipe 4 slows the slices of a deep model, and the words of a secure sum follow from their rate.
+    is_deep = len(manifest["modules"]) > FOURTH.full_rate_layers and adapter.get("head") == "closed-form"
+    is_slowed = has_muon and is_deep and manifest.get("recipe", "") in _EARLIER_RECIPES
+    return Retired(
+        settings={name: settings for name, settings in found.items() if settings},
+        has_data_bases=has_cores and adapter.get("bases") == "data",
+        has_parts=has_muon and adapter.get("core_merge") == "moments",
+        changes_uploads=any(found.values()) or (is_slowed and manifest["aggregation"].get("masked", False)),
+    )
+
+
+def current_section(name: str, content: Any) -> Any:
+    """Return a section of a settings file or a manifest without the settings that are gone."""
+    if not isinstance(content, dict):
+        return content
+    return {key: value for key, value in content.items() if key not in _RETIRED_SETTINGS[name]}
+
+
+def current_report(content: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the JSON of a round's report in today's form."""
+    return {key: value for key, value in content.items() if key not in _RETIRED_OF_REPORT}
 
 
 def current_event(event: Event) -> Event:

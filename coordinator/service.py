@@ -210,6 +210,8 @@ class CoordinatorService:
         self._commands.create_task(self._merge(command))
 
     async def _merge(self, command: Command) -> None:
+        if self.context.known_manifest.retired.changes_uploads and not self.engine.state.known_rules.is_migrated:
+            return  # `_apply_rules` aborts this round
         # Apply revocations first: a site revoked before the round closed is never aggregated, even in a fast round.
         what = f"round {command.number} is closed but not yet aggregated"
         revoke = partial(apply_revocations, self.engine, self.security.gate)
@@ -459,7 +461,7 @@ class CoordinatorService:
     def _with_checked_offer(self, client_id: str, profile: Profile) -> Profile:
         """Keep a client's offer of head statistics only if the federation can use it, and note its organization."""
         layer = self.context.known_manifest.closed_form_layer
-        has_use = self.config.adapter.has_data_bases or (layer is not None and layer.width <= MAX_WIDTH)
+        has_use = layer is not None and layer.width <= MAX_WIDTH
         sends = profile.sends_statistics and has_use
         counts_organisations = self.config.rounds.skip_small_sites or caps_rare_ranks(self.config)
         needs_organisation = sends or self.config.recovery.max_rollbacks or counts_organisations
@@ -477,7 +479,7 @@ class CoordinatorService:
         manifest = self.context.manifest
         if manifest is not None:
             configured = Manifest.of(self.config, manifest.spec, manifest.base_model_digest)
-            wanted = rules_of(replace(configured, warm_start=manifest.warm_start))
+            wanted = rules_of(replace(configured, warm_start=manifest.warm_start, retired=manifest.retired))
             if (await self.engine.submit(ChangeRules(wanted))).outcome is Outcome.ACCEPTED:
                 log.info("rules changed", why=self.explanation())
 

@@ -18,6 +18,7 @@ from raflora.coordinator.manifest import (
     training_of,
     uses_adapter_muon,
 )
+from raflora.coordinator.migrate import Retired
 
 
 def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
@@ -26,7 +27,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     ranks = source.ranks
     is_private = source.aggregation.protection is Protection.PRIVATE
     exchanges = isinstance(source, Manifest) and source.closed_form_layer is not None
-    exchanges = exchanges or source.adapter.has_data_bases
+    retired = source.retired if isinstance(source, Manifest) else Retired()
     counts_organisations = (exchanges and source.aggregation.masked) or caps_rare_ranks(source) or sums_reports(source)
     tries = source.recovery.max_rollbacks
     usual = source.recovery.usual_learning_rate
@@ -43,7 +44,8 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
         training=replace(training_of(source.training), passes=passes) if needs_training else None,
         has_momentum=bool(source.aggregation.momentum),
         exchanges_statistics=exchanges,
-        has_data_bases=source.adapter.has_data_bases,
+        has_data_bases=retired.has_data_bases,
+        is_migrated=retired.changes_uploads,
         min_organisations=source.aggregation.min_organisations if counts_organisations else 0,
         caps_rare_ranks=caps_rare_ranks(source),
         sums_reports=sums_reports(source),

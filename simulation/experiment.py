@@ -287,9 +287,7 @@ class Arm(MethodConfig):
     """`init`: use the method and the `[training]` settings of `init --no-secure-aggregation`.
     `init-secure`: those of `raflora init`, with its quantization and its rule for rare ranks, but without masks.
     `init-private`: those of `init --epsilon`, with the budget in `[privacy]`, and also without masks.
-    `init-recipe-4` and `init-secure-recipe-4`: with `--recipe 4`. `init-recipe-5`: a language model's, for any task.
-    `init-0.5.0` and `init-0.3.0`: those that these versions wrote, with the current recipe. Such an arm is never
-    tuned."""
+    `init-recipe-5`: a language model's, for any task and without replay. Such an arm is never tuned."""
     learning_rates: tuple[Annotated[float, Field(gt=0, le=10)], ...] | None = None
     """The arm's own tuning grid, in place of `tuning.learning_rates`. Empty: the arm is not tuned. Unset: the shared
     grid."""

@@ -1,33 +1,11 @@
-"""The settings behind an arm's `preset`: what `raflora init` writes, and two fixed sets to compare it with."""
+"""The settings behind an arm's `preset`: what `raflora init` writes."""
 
 from typing import Any, Literal
 
-from raflora.common.recipe.defaults import RECIPE_5, Defaults, RecipeChoice
-from raflora.common.tasks import CUSTOM, IMAGE_TEXT, task_spec
+from raflora.common.recipe.defaults import RECIPE_5
 from raflora.coordinator.defaults import default_settings, private_settings, round_lengths, row_settings
 
-Preset = Literal[
-    "init",
-    "init-secure",
-    "init-private",
-    "init-recipe-5",
-    "init-recipe-4",
-    "init-secure-recipe-4",
-    "init-0.5.0",
-    "init-0.3.0",
-]
-
-# The rows of the preset `init-0.5.0`, in the columns of common/recipe/defaults.py.
-_WITH_HEAD = Defaults(True, "mean", True, True, 1, 8, 40, 128)
-_WITH_TEXTS = Defaults(False, "mean", True, True, 1, 4, 40, 128)
-_OTHERS = {
-    CUSTOM: Defaults(False, "mean", True, True, 1, 8, 40, 128),
-    IMAGE_TEXT: Defaults(False, "moments", True, True, 1, 8, 4, 256, is_language_model=True),
-}
-_LANGUAGE_MODELS: dict[str, dict[str, Any]] = {
-    "adapter": {"core_merge": "mean", "bases": "random"},
-    "training": {"drift_correction": True, "final_fraction": 0.4},
-}
+Preset = Literal["init", "init-secure", "init-private", "init-recipe-5"]
 
 
 def preset_settings(
@@ -38,20 +16,7 @@ def preset_settings(
         return private_settings(epsilon, narrowest_layer=narrowest_layer, task=task, per_rank=per_rank)
     if preset == "init-recipe-5":
         return row_settings(RECIPE_5, narrowest_layer=narrowest_layer, per_rank=per_rank)
-    if preset == "init-0.5.0":
-        usual = _WITH_TEXTS if task and not task_spec(task).has_head else _WITH_HEAD
-        settings = row_settings(_OTHERS.get(task, usual), narrowest_layer=narrowest_layer, per_rank=per_rank)
-        further = _LANGUAGE_MODELS if task == "causal-lm" else {}
-        return {name: values | further.get(name, {}) for name, values in settings.items()}
-    if preset != "init-0.3.0":
-        recipe: RecipeChoice = "4" if preset.endswith("recipe-4") else "5"
-        return default_settings(narrowest_layer, task, masked="secure" in preset, per_rank=per_rank, recipe=recipe)
-    rank = min(128, narrowest_layer or 128)
-    return {
-        "adapter": {"global_rank": rank, "download": "whole", "core": True, "wire_dtype": "bfloat16"},
-        "aggregation": {"shrinkage": "sqrt-share", "max_change": 4.0},
-        "training": {"learning_rate": 1e-3, "local_epochs": 1, "batch_size": 32},
-    }
+    return default_settings(narrowest_layer, task, masked=preset == "init-secure", per_rank=per_rank)
 
 
 def preset_round_lengths(preset: Preset | None, task: str) -> dict[str, Any]:

@@ -87,35 +87,6 @@ CALLED_ONLY_IN: Mapping[tuple[str, ...], tuple[str, ...]] = {
     ("*.heartbeat",): ("worker/agent/lease.py",),
 }
 
-# Input moments and basis sketches reveal tokens, and no default uses them. Only these files import each of their parts.
-IMPORTERS: Mapping[str, tuple[str, ...]] = {
-    "common/moments_and_sketches/": (
-        "*/moments_and_sketches*",
-        "common/secure_aggregation/training_roster.py",
-        "coordinator/aggregation/round.py",
-        "coordinator/manifest.py",
-        "simulation/engine/federation.py",
-        "worker/agent/context.py",
-    ),
-    "coordinator/moments_and_sketches/data_bases.py": (
-        "coordinator/global_adapter/publishing.py",
-        "simulation/engine/moments_and_sketches.py",
-    ),
-    "coordinator/moments_and_sketches/moment_merge.py": ("coordinator/aggregation/round.py",),
-    "coordinator/moments_and_sketches/moment_warnings.py": (
-        "coordinator/global_adapter/merging.py",
-        "coordinator/watching/warnings.py",
-    ),
-    "coordinator/moments_and_sketches/sketch_uploads.py": ("coordinator/incoming/updates.py",),
-    "worker/agent/tasks/moments_and_sketches/": (_RUNNER,),
-    "worker/trainer/handlers/moments_and_sketches.py": ("worker/trainer/process.py",),
-    "worker/trainer/moments_and_sketches/": (
-        "simulation/engine/moments_and_sketches.py",
-        "worker/trainer/handlers/moments_and_sketches.py",
-    ),
-}
-_RUN_EVERY_PART = ("worker/trainer/self_test/",)
-
 PURE = "coordinator/federation/*"
 # The state machine shares the wire's typed errors, the formatting of sizes, the rules of secure aggregation, and the
 # arithmetic of class counts and of rounds.
@@ -135,7 +106,7 @@ IMPURE = frozenset(
     | {"sqlite3", "subprocess", "tempfile", "threading", "time", "uuid"}
 )
 
-STEP_SIZE_NAME = re.compile(r"(\w+\.)*muon_step|(longest_step|planned_step)\(.*\)")
+STEP_SIZE_NAME = re.compile(r"(\w+\.)*muon_step|planned_step\(.*\)")
 STEP_SIZE_IN = ("common/recipe/*", "worker/trainer/self_test/references.py")  # the latter is an independent check
 
 RELEASE = re.compile(r"(?<![\w.])0\.\d{1,2}\.\d+(?!\.?\d)")  # but no part of an IP address
@@ -376,18 +347,6 @@ def sending_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
             for calls, patterns in CALLED_ONLY_IN.items():
                 if _matches(name, calls) and not _matches(source.path, patterns):
                     yield Breach(source.path, line, f"{name} is called only in {', '.join(patterns)}")
-
-
-def importer_breaches(sources: Sequence[Source]) -> Iterator[Breach]:
-    """Yield the imports of a file or folder in IMPORTERS by any other file than those listed."""
-    by_module = {source.module: source for source in sources}
-    for source in sources:
-        for found in imports_of(source):
-            target = target_of(found, by_module)
-            for part, importers in IMPORTERS.items():
-                is_allowed = source.path.startswith((part, *_RUN_EVERY_PART)) or _matches(source.path, importers)
-                if target and by_module[target].path.startswith(part) and not is_allowed:
-                    yield Breach(source.path, found.line, f"{part} is imported only by {', '.join(importers)}")
 
 
 def assignment_breaches(sources: Iterable[Source]) -> Iterator[Breach]:

@@ -25,7 +25,6 @@ from raflora.cli.setup.init_options import UpdateOptions
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.lora.codec import digest_of, encode
 from raflora.common.recipe.epoch_parts import plan_for_site
-from raflora.common.recipe.versions import VERSIONS
 from raflora.common.secure_aggregation.roster import Attempt, Member
 from raflora.common.secure_aggregation.training_roster import training_roster
 from raflora.common.tasks import CUSTOM, TASKS
@@ -37,7 +36,6 @@ from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.driver import Setup
 from raflora.simulation.engine.federation import initialize_federation, publish_next
-from raflora.simulation.presets import preset_settings
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import load_data
 from raflora.worker.trainer.model.adapter import load_model
@@ -45,12 +43,10 @@ from raflora.worker.trainer.quiet import silence_libraries
 
 STORED = Path(__file__).with_name("stored") / "recipes"
 PROTECTIONS = {
-    "plain": UpdateOptions(recipe="4", masked=False),
-    "secure": UpdateOptions(recipe="4"),
-    "private": UpdateOptions(recipe="4", epsilon=8.0),
-    "core": UpdateOptions(recipe="4", method="core", masked=False),
-    "muon": UpdateOptions(masked=False),
-    "secure-muon": UpdateOptions(),
+    "plain": UpdateOptions(masked=False),
+    "secure": UpdateOptions(),
+    "private": UpdateOptions(epsilon=8.0),
+    "core": UpdateOptions(method="core", masked=False),
 }
 MODELS = {"narrow": (64, 5_000), "small": (768, 100_000), "large": (1024, 2_600_000)}  # narrowest layer, per rank
 # One task for each row of defaults, and the rules that only secure aggregation and earlier defaults have.
@@ -58,16 +54,13 @@ TRAINED = {
     "classifier": ("sequence-classification", "plain", {}),
     "multi-label": ("multi-label-classification", "plain", {}),
     "regression": ("regression", "plain", {"learning_rate": 1e-3}),  # its norm varies less at the usual rate
-    "language model": ("causal-lm", "plain", {}),
-    "vision-language model": ("image-text-to-text", "plain", {}),
-    "vision-language model in recipe 5": ("image-text-to-text", "muon", {}),
+    "vision-language model in recipe 5": ("image-text-to-text", "plain", {}),
     "seq2seq": ("seq2seq", "plain", {}),
     "preferences": ("dpo", "plain", {}),
     "custom": (CUSTOM, "plain", {}),
     "secure classifier": ("sequence-classification", "secure", {}),
     "drift correction": ("sequence-classification", "plain", {"drift_correction": True, "warmup_steps": 2}),
 }
-_WITH_RECIPE_5 = ("causal-lm", "image-text-to-text")
 _SECTIONS = ("adapter", "rounds", "recovery", "aggregation", "training", "evaluation")
 _PLACE = _place_settings(Path("pins"), "pins", (), 0, is_local=True)
 _STABLE_RATE = 3e-5  # at the usual rate, tiny random models turn another CPU's rounding into a 15 % change of the norm
@@ -75,15 +68,12 @@ _NUM_RECORDS = (28, 400, 20_000)
 
 
 def pinned_settings():
-    """Return what `raflora init` writes, and the presets of earlier releases."""
+    """Return what `raflora init` writes."""
     found = {}
     for task, model, start in product(TASKS, MODELS, ("cold", "warm")):
-        for protection in _protections_of(task) + _protections_of(task, "5"):
+        for protection in _protections_of(task):
             written = written_by_init(task, protection, *MODELS[model], is_warm=start == "warm")
             found[f"{task}/{protection}/{model}/{start}"] = _lines({name: written.get(name, {}) for name in _SECTIONS})
-    for task, model, preset in product(TASKS, MODELS, ("init-0.5.0", "init-0.3.0")):
-        narrowest, per_rank = MODELS[model]
-        found[f"{task}/{preset}/{model}"] = _lines(preset_settings(preset, task, narrowest, per_rank=per_rank))
     return _grouped(found)
 
 
@@ -91,11 +81,14 @@ def pinned_plans():
     """Return the plans of two rounds, and what sites of three sizes and a secure sum derive from them."""
     spec = AdapterSpec(tuple(ModuleShape(f"layer{index:02}", 256, 256) for index in range(24)))
     found = {}
-    for task, name, corrects_drift in product(TASKS, VERSIONS, (False, True)):
-        for protection in _protections_of(task, name):
+    for task, corrects_drift in product(TASKS, (False, True)):
+        for protection in _protections_of(task):
             if corrects_drift and protection != "plain":
                 continue
             config = _config(task, protection, spec, {"drift_correction": corrects_drift, "decay": "linear"})
+            name = "5" if config.training.optimizer == "muon" else "4"
+            if corrects_drift and name == "5":
+                continue
             manifest = replace(Manifest.of(config, spec, ""), recipe_name=name)
             head = Head("0" * 64, skew_factor=0.5) if config.adapter.head == "closed-form" else Head(counted=("a",))
             plans = [manifest.plan(number, "ada", head=head, num_sites=5) for number in (1, 2)]
@@ -137,10 +130,8 @@ def by_case(entries):
     return {case: entry["result"] for entry in entries for case in entry["cases"].split()}
 
 
-def _protections_of(task, recipe="4"):
-    if recipe == "5":
-        return [name for name, options in PROTECTIONS.items() if options.recipe != "4" and task in _WITH_RECIPE_5]
-    return [name for name in PROTECTIONS if (task, name) != (CUSTOM, "private") and PROTECTIONS[name].recipe == "4"]
+def _protections_of(task):
+    return [name for name in PROTECTIONS if (task, name) != (CUSTOM, "private")]
 
 
 def written_by_init(task, protection, narrowest, per_rank, *, is_warm=False):
@@ -159,7 +150,7 @@ def _config(task, protection, spec, training):
 
 
 def _derived(manifest, plan):
-    members = [Member(str(n), str(n), 4, n, 1.0, b"", b"", has_moments=True) for n in _NUM_RECORDS]
+    members = [Member(str(n), str(n), 4, n, 1.0, b"", b"") for n in _NUM_RECORDS]
     roster = training_roster(Attempt("", 2, 1), members, plan, 3, has_cores=bool(manifest.extra_core_rank))
     return [
         f"steps at the sites: {[plan_for_site(plan, count).muon_step for count in _NUM_RECORDS]}",

@@ -20,8 +20,6 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors
 from raflora.common.lora.codec import Layout, WireDtype, decode, encode
 from raflora.common.lora.core_matrix import with_zero_cores
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
-from raflora.common.moments_and_sketches.basis_sketch import bounded
-from raflora.common.moments_and_sketches.moments import factor_of, name_of_moments
 from raflora.common.privacy.head_sums import HeadSum, Whitening, target_rows
 from raflora.common.privacy.queries import SLOPE_WEIGHT, Query, gradient_size
 from raflora.common.recipe.cursor import round_blocks
@@ -33,7 +31,6 @@ from raflora.worker.trainer_protocol import (
     Evaluated,
     Load,
     Loaded,
-    Sketch,
     Train,
     Trained,
     request_from_line,
@@ -47,7 +44,7 @@ def main():
     num_tasks = 0
     for line in sys.stdin.buffer:
         request = request_from_line(line)
-        if isinstance(request, Train | Sketch) or (isinstance(request, Collect) and request.query != Query.TEST):
+        if isinstance(request, Train) or (isinstance(request, Collect) and request.query != Query.TEST):
             num_tasks += 1
             if (folder / "hang").exists() and int((folder / "hang").read_text()) == num_tasks:
                 signal.pause()
@@ -58,9 +55,6 @@ def main():
                 answer = _loaded(folder, spec)
             case Train():
                 answer = _train(folder, spec, request)
-            case Sketch():
-                Path(request.sketch_path).write_bytes(_sketch(folder.name, request))
-                answer = Collected()
             case Collect():
                 Path(request.statistics_path).write_bytes(_collect(folder.name, request))
                 answer = Collected()
@@ -101,25 +95,11 @@ def _train(folder, spec, request):
     if request.privacy is None:  # DP-SGD leaves the core matrices at zero
         cores = {name: moved(core) for name, core in cores.items()}
     tensors = {**given.tensors, **cores}
-    for name in modules if request.sends_moments else ():
-        inputs = random.normal(size=(NUM_EXAMPLES, request.extra_core_rank))
-        tensors[name_of_moments(name)] = factor_of(inputs.T @ inputs)
     Path(request.update_path).write_bytes(encode(Adapter(modules, tensors), layout.dtype))
     trained = Trained(_num_records(folder), 1.5, {"train_loss": random.uniform()}, request.privacy is not None)
     if request.cursor is None:
         return trained
     return replace(trained, position=round_blocks(request.cursor, request.plan, _num_records(folder)).end)
-
-
-def _sketch(site, request):
-    random = _generator(site, request.plan.seed)
-
-    def of_layer(module):
-        shapes = (request.rank, module.in_features), (module.out_features, request.rank)
-        return bounded(Factors(*(random.normal(size=shape).astype(np.float32) for shape in shapes)))
-
-    sketch = Adapter({module.name: of_layer(module) for module in SPEC.modules}, {})
-    return encode(sketch, WireDtype(request.given.wire_dtype))
 
 
 def _evaluated_texts(site, request):

@@ -69,11 +69,6 @@ def test_only_the_task_runner_and_the_notices_send() -> None:
     _hold(rules.sending_breaches(PRODUCT))
 
 
-def test_moments_and_sketches_have_only_the_listed_importers() -> None:
-    _hold(rules.importer_breaches(PRODUCT))
-    assert all(any(source.path.startswith(part) for source in PRODUCT) for part in rules.IMPORTERS)
-
-
 def test_only_the_migrations_name_a_release() -> None:
     files = [*(ROOT / source.path for source in PRODUCT), *(ROOT / "proto").rglob("*.proto")]
     _hold(rules.release_breaches({file.relative_to(ROOT).as_posix(): file.read_text("utf-8") for file in files}))
@@ -305,22 +300,13 @@ def test_a_task_kind_that_sends_or_spends_is_caught(line: str) -> None:
     assert not _sentences(rules.sending_breaches([parse("worker/agent/tasks/runner.py", line)]))
 
 
-def test_a_second_importer_of_moments_is_caught() -> None:
-    moments = parse("worker/trainer/moments_and_sketches/whitening.py", "")
-    line = "from raflora.worker.trainer.moments_and_sketches.whitening import InputWhitening"
-    assert len(_sentences(rules.importer_breaches([moments, parse("worker/trainer/training.py", line)]))) == 1
-    assert not _sentences(
-        rules.importer_breaches([moments, parse("worker/trainer/handlers/moments_and_sketches.py", line)])
-    )
-
-
 def test_two_assignments_on_a_line_are_caught_unless_they_depend_on_each_other() -> None:
     planted = parse("common/a.py", "a, b = 1, 2\na, b = b, a\na, b = pair\n")
     assert [breach.line for breach in rules.assignment_breaches([planted])] == [1]
 
 
 def test_arithmetic_on_the_step_size_is_caught_outside_the_recipe() -> None:
-    text = "a = 2 * task.plan.muon_step\nmuon_step /= 2\nb = longest_step(plan) / 2\nc = 2 if plan.muon_step else 1\n"
+    text = "a = 2 * task.plan.muon_step\nmuon_step /= 2\nb = planned_step(plan) / 2\nc = 2 if plan.muon_step else 1\n"
     assert sorted(breach.line for breach in rules.step_size_breaches([parse("worker/a.py", text)])) == [1, 2, 3]
     assert not _sentences(rules.step_size_breaches([parse("common/recipe/a.py", text)]))
 

@@ -182,7 +182,7 @@ def vision_rows():
         (row["experiment"], row["arm"]): f"{figure_of(row)} ({float(row['loss']):.2f})"
         for row in measured("vision.csv")
     }
-    arms = ("pooled", "default", "recipe-4")
+    arms = ("pooled", "default")
     return [[cells[name, arm] for arm in arms] for name in ("vision-pacs", "vision-pacs-skewed")]
 
 

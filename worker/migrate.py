@@ -9,8 +9,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from pydantic import BaseModel
+
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.config import DEFAULT_CLASSIFIER, DataConfig
 
 # The split rule of a site whose release lacked these fields. Such a site keeps its records.
 EARLIER_SPLIT_RULE = {
@@ -21,7 +22,12 @@ EARLIER_SPLIT_RULE = {
     "has_read_identifiers": True,
 }
 ROTATED_ERROR = "rotated-"  # begins the name of a carried error, except that of 0.7.0, which lacks the rotation
+RETIRED_OF_MUON_PLAN = {"uses_moments": False}  # the digest that the members of a secure sum compare still covers it
+# Egress logs may list basis sketches, as entries of this kind, and input moments, under this key of an update's report.
+SKETCH = "sketch"
+INPUT_MOMENTS = "input_moments"
 
+_RETIRED_OF_POLICY = ("may_send_input_moments", "may_send_basis_sketch")
 _FIRST_PLAN_FIELDS = {"learning_rate", "local_steps", "local_epochs", "batch_size", "weight_decay", "max_grad_norm"}
 _FIRST_PLAN_FIELDS |= {"warmup_steps", "seed", "freezes_lora_A", "lora_dropout"}
 _OF_IDENTIFIERS = {"replace_identifiers", "public_values", "personal_values"}
@@ -40,10 +46,11 @@ def stamped_plan(plan: TrainingPlan) -> dict[str, Any]:
     return {name: value for name, value in asdict(plan).items() if value or name in _FIRST_PLAN_FIELDS}
 
 
-def stamped_settings(sections: Mapping[str, Mapping[str, Any]], data: DataConfig) -> dict[str, dict[str, Any]]:
+def stamped_settings(sections: Mapping[str, Mapping[str, Any]], data: BaseModel) -> dict[str, dict[str, Any]]:
     """Return the dumped settings that the stamp of the data covers."""
     omitted = _OMITTED_AT_DEFAULT - data.model_dump(exclude_defaults=True).keys()
-    own = {key: value for key, value in sections["data"].items() if key not in omitted} | {"chat": bool(data.chat)}
+    own = {key: value for key, value in sections["data"].items() if key not in omitted}
+    own["chat"] = bool(own["chat"])
     return {
         name: {
             key: value for key, value in each.items() if value not in (None, False, []) or key not in _OMITTED_IF_FALSE
@@ -52,7 +59,7 @@ def stamped_settings(sections: Mapping[str, Mapping[str, Any]], data: DataConfig
     }
 
 
-def omitted_from_checkpoint_name(data: DataConfig) -> set[str]:
+def omitted_from_checkpoint_name(data: BaseModel) -> set[str]:
     """Return the data settings that the name of a checkpoint does not cover."""
     unset = {key for key in _OF_FILTERS if not getattr(data, key)}
     return unset | ({"teaches", *_OF_IDENTIFIERS} - data.model_dump(exclude_defaults=True).keys())
@@ -68,13 +75,20 @@ def current_history(content: bytes) -> bytes:
     return content.replace(b'"core_beside":', b'"extra_core_rank":')
 
 
-def current_settings(dumped: Mapping[str, Any]) -> dict[str, Any]:
+def current_settings(dumped: Mapping[str, Any], default_classifier: str) -> dict[str, Any]:
     """Return a history's settings. Up to 0.12.0, they lack `teaches`, and hold the default classifier as if chosen."""
     data = dict(dumped.get("data", {}))
-    if "teaches" in data or data.get("identifier_classifiers") != [DEFAULT_CLASSIFIER]:
+    if "teaches" in data or data.get("identifier_classifiers") != [default_classifier]:
         return dict(dumped)
     del data["identifier_classifiers"]
     return {**dumped, "data": data}
+
+
+def current_policy(content: Any) -> Any:
+    """Return a site's policy without the switches of what no site sends any more."""
+    if not isinstance(content, dict):
+        return content
+    return {key: value for key, value in content.items() if key not in _RETIRED_OF_POLICY}
 
 
 def fixed_parts_in(stored: Mapping[str, Any]) -> Any:

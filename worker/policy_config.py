@@ -3,15 +3,16 @@
 The field docstrings are the source of the settings reference.
 """
 
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from pydantic import Field, create_model
+from pydantic import Field, create_model, model_validator
 
 from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS
 from raflora.common.reports.quantities import SWITCHED
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
 from raflora.common.tasks import TASKS
+from raflora.worker.migrate import current_policy
 
 LAYER_NAME = r"^[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*$"  # no regular expressions: matching one can take unbounded time
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
@@ -169,6 +170,11 @@ class SitePolicy(_SumSwitches):
     allowed_keys: tuple[Digest, ...] | None = None
     """Digests of the certificate keys of the allowed secure aggregation partners. With pinned keys nobody, including
     the operator, can impersonate a partner. Setting it implies `require_masked`. Unset: any."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_retired_switches(cls, content: Any) -> Any:
+        return current_policy(content)
 
     @property
     def hides_num_examples(self) -> bool:

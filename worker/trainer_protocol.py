@@ -147,7 +147,6 @@ class Train:
     # a process group or with a custom training script. With `checkpoint_dir`, only the checkpoints are kept.
     keeps_steps: bool = False
     drift_path: str = ""  # the file with this round's drift (common/lora/drift.py); empty: none
-    sends_moments: bool = False  # the update also contains the cores' input moments
     time_limit: TimeLimit | None = None  # None: take all steps
     cursor: Cursor | None = None  # None: the plan alone selects the examples
     checkpoint_dir: str = ""  # for this task's checkpoints; empty: it takes none
@@ -194,17 +193,6 @@ class Collect:
     per_person: bool = False  # as in Privacy
     checkpoint_dir: str = ""  # as in Train
     detectors: Detectors = Detectors()  # for "leakage", whose lists say which records are about a person
-
-
-@dataclass(frozen=True)
-class Sketch:
-    """Request: write the basis sketch (common/moments_and_sketches/basis_sketch.py). The answer is Collected."""
-
-    given: Evaluate  # location of the untrained slice
-    sketch_path: str
-    rank: int  # of the sketch
-    plan: TrainingPlan
-    time_limit: TimeLimit | None = None
 
 
 @dataclass(frozen=True)
@@ -348,7 +336,6 @@ class Previewed:
     opt_outs: str = ""  # as in Loaded
     notes: tuple[str, ...] = ()  # counts of the records that were changed or lost a part, in words
     example: str = ""  # one rendered example of a language model, with its trained tokens marked; it stays at the site
-    per_rank: int = 0  # LoRA parameters; 0: unknown
     survey: LengthSurvey | None = None
     prompt_format: str = ""  # of a language model, as in Preprocessing
     identifiers: tuple[str, ...] = ()  # what is replaced and what is kept, in lines that hold no value
@@ -431,7 +418,7 @@ class Failed:
     fatal: bool = False
 
 
-CollectRequest = Collect | Sketch | Compare | AskIdentifiers  # their answer is Collected
+CollectRequest = Collect | Compare | AskIdentifiers  # their answer is Collected
 Request = (
     Load
     | Train

@@ -10,7 +10,6 @@ from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_model
 from raflora.cli.joining.lines import Line, printable
 from raflora.cli.joining.shared_noise import shared_noise_lines
-from raflora.cli.planning.moments_and_sketches import sketch_refusal
 from raflora.cli.reports.data_text import count_and_share, length_names
 from raflora.cli.support.formatting import plain
 from raflora.common.errors import ConfigError
@@ -24,12 +23,10 @@ from raflora.common.reports.leakage import MIN_SITE_UNITS, MIN_TEST_UNITS
 from raflora.common.reports.preprocessing import CHAT, TEMPLATE
 from raflora.common.reports.quantities import (
     ANSWER_SUMS,
-    BASIS_SKETCH,
     CALIBRATION,
     CHRF_SUMS,
     DATA_SUMMARY,
     HEAD_STATISTICS,
-    INPUT_MOMENTS,
     KNOWN_FACTS,
     LEAKAGE_COUNTS,
     LOSS_SPREAD,
@@ -85,17 +82,12 @@ _MAX_LISTED = 30  # classes
 _ERASE_LINE = "\x1b[2K"
 _SMALL_SITE = 1000  # records
 _USED_UP = 0.97  # of a budget
-_DESPITE_THE_SUM = {
-    DATA_SUMMARY: ", except for the test records' digest",
-    BASIS_SKETCH: ", which still shows the words",
-}
+_DESPITE_THE_SUM = {DATA_SUMMARY: ", except for the test records' digest"}
 _READABLE = "the coordinator can read"
 _SCORES = "test scores"
 # The short names of the quantities, with what they reveal. Any other is named by its title.
 _NAMES = {
     HEAD_STATISTICS: "statistics of features and targets (they reveal class counts)",
-    INPUT_MOMENTS: "input moments (they reveal topics and some words)",
-    BASIS_SKETCH: "a basis sketch (it reveals most words of up to 256 records)",
     DATA_SUMMARY: "a data summary",
     LEAKAGE_COUNTS: "leakage counts",
     **dict.fromkeys((KNOWN_FACTS, RIGHT_REPLIES, UNLEARNED), "fact counts"),
@@ -175,7 +167,6 @@ async def data_lines(
     lines += _small_site_lines(config, handshake, found.summary.num_records)
     lines += [f"! {note}" for note in found.notes]
     lines += found.identifiers
-    lines += [f"! {line}" for line in sketch_refusal(config, handshake, found.per_rank, config.rank)]
     if found.example and sys.stdout.isatty():  # any other output may end in a log
         lines += [Line("one example as the model reads it, with the trained tokens in [[ ]]:"), Line(found.example)]
     return printable([*lines, *_system_message_lines(config, found)])
@@ -398,9 +389,7 @@ def _updates(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
 
 def _planned_rounds(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
     fewest = max(config.policy.min_examples, (MIN_BATCHES - 1) * handshake.batch_size + 1)
-    sends_sketch = BASIS_SKETCH.name in offer_by_settings(config, handshake).sent
-    what = "An update or a sketch" if sends_sketch else "An update"
-    yield disclosure.SHORT_ROUNDS.format(rounds=MAX_ROUNDS, what=what, records=fewest)
+    yield disclosure.SHORT_ROUNDS.format(rounds=MAX_ROUNDS, records=fewest)
     if handshake.max_passes:
         # A site that cannot fill all parts of a pass repeats some. It is not told their number before it joins.
         batch_size = max(1, handshake.batch_size)

@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from math import ceil, inf, prod
 
 from raflora.cli.planning.inputs import PlanInputs, PlannedSite
-from raflora.cli.planning.moments_and_sketches import FurtherSize, sketch_sizes, update_bytes_with_moments
 from raflora.cli.planning.round_time import coding_seconds, merge_seconds
 from raflora.common.changes.replica import ReplicaLayout, patch_bytes
 from raflora.common.changes.upload import ChangeLayout
@@ -61,8 +60,6 @@ class LevelPlan:
     slice_bytes: int  # per download; exact
     update_bytes: int  # per upload; exact
     footprint: Footprint
-    further_upload: FurtherSize  # once, before round 1; exact
-    further_host: FurtherSize  # the host memory in which that upload is computed; estimated
     least_bytes: int = 0  # total memory at micro-batch 1, the minimum that a worker can fall back to; 0 if unknown
     measured_bytes: int = 0  # the largest training step among the probed sites; 0 if none was probed
     memory_bytes: int = 0  # the smallest device memory among the probed sites; 0 if unknown
@@ -197,8 +194,6 @@ def _update_bytes(inputs: PlanInputs, rank: int, *, is_first: bool = False) -> i
     spec = trained_spec(inputs.spec, rank, inputs.setting)
     if inputs.config.aggregation.protection is Protection.PRIVATE:
         return WIDE_WORD_BYTES * gradient_size(inputs.spec, rank)
-    if inputs.config.adapter.merges_by_moments and not inputs.setting.is_private:
-        return update_bytes_with_moments(inputs, spec, rank)
     if inputs.config.aggregation.masked:
         is_narrow = transfers_changes(inputs.config) and inputs.cohort <= MAX_NARROW_MEMBERS and not is_first
         spec = spec if inputs.config.adapter.core else inputs.trained_spec
@@ -257,7 +252,6 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
     update_spec = trained_spec(inputs.spec, rank, inputs.setting)
     update_bytes = _update_bytes(inputs, rank)
     replica, patch = _replica_and_patch_bytes(inputs)
-    further_upload, further_host = sketch_sizes(inputs, rank)
     links = inputs.links
     all_down, all_up = cohort_bytes
     step = footprint_at(inputs, rank, inputs.setting)
@@ -275,8 +269,6 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
         patch_bytes=patch,
         update_bytes=update_bytes,
         statistics_bytes=_statistics_bytes(inputs),
-        further_upload=further_upload,
-        further_host=further_host,
         drift_disk_bytes=_drift_disk_bytes(inputs, rank),
         footprint=step,
         least_bytes=one_by_one.total_bytes,
@@ -368,8 +360,7 @@ def site_traffic(inputs: PlanInputs, level: LevelPlan) -> tuple[float, float]:
         by_patches = level.replica_bytes + (last - 1 + bool(evaluated)) * level.patch_bytes
         down = min(by_patches, downloads * level.replica_bytes) + level.slice_bytes + level.remainder_bytes
     up = drawn * (_update_bytes(inputs, level.rank, is_first=True) + (last - 1) * level.update_bytes)
-    further = level.further_upload.size_bytes
-    return down + level.slice_bytes * bool(further), up + level.statistics_bytes + further
+    return down, up + level.statistics_bytes
 
 
 def weights_of(sites: Sequence[PlannedSite]) -> tuple[int, ...]:
@@ -436,7 +427,7 @@ def _above_default_policy(levels: Sequence[LevelPlan]) -> Iterator[str]:
     limit = SitePolicy().max_update_bytes
     for level in levels:
         download = max(level.slice_bytes + level.remainder_bytes, level.replica_bytes)
-        if (size := max(download, level.update_bytes, level.statistics_bytes, level.further_upload.size_bytes)) > limit:
+        if (size := max(download, level.update_bytes, level.statistics_bytes)) > limit:
             yield (
                 f"rank {level.rank}: a transfer has {human_bytes(size)}, and a site refuses more than "
                 f"{human_bytes(limit)} unless it raises policy.max_update_bytes"

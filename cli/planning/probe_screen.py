@@ -11,7 +11,6 @@ from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedCo
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.planning.moments_and_sketches import sketch_advice
 from raflora.cli.support.formatting import NOTHING, counted, percent, plain
 from raflora.cli.support.output import LiveScreen, open_table, stderr_console
 from raflora.common.tasks import Input, task_spec
@@ -198,8 +197,6 @@ def _advice(found: ProbeReport) -> Iterator[str]:
         share = f"{counted(found.space.batch_size, 'example')} per batch"
         unknown = "; how launch.command splits the batch is unknown" if launch.command else ""
         yield f"measured: one process of the group on one GPU, with the full base model and {share}{unknown}"
-    if found.handshake and found.answer.machine:
-        yield from sketch_advice(found.settings, found.handshake, found.answer.machine.per_rank, proposal.lora_rank)
     for setting in _to_set(found.settings, proposal):
         yield f"set in worker.toml: {setting}"
     file = found.settings.state_dir.absolute() / FILE_NAME

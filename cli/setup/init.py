@@ -190,11 +190,10 @@ def _settings(place: Section, sections: ModelSections, updates: UpdateOptions, f
     task = chosen["model"]["task"]
     masked = updates.masked is not False
     is_warm = "initial" in chosen["adapter"]
-    recipe = updates.recipe or "5"
     model: dict[str, Any] = {"narrowest_layer": sections.narrowest, "task": task, "per_rank": sections.per_rank}
     if not updates.epsilon:
-        values = default_settings(**model, method=updates.method, masked=masked, is_warm=is_warm, recipe=recipe)
-        rounds = default_rounds(task, updates.method, is_warm=is_warm, passes=updates.passes, recipe=recipe)
+        values = default_settings(**model, method=updates.method, masked=masked, is_warm=is_warm)
+        rounds = default_rounds(task, updates.method, is_warm=is_warm, passes=updates.passes)
     elif masked and task != CUSTOM:
         values = private_settings(updates.epsilon, **model)
         rounds = private_rounds(len(chosen["model"].get("labels", ())), updates.passes)

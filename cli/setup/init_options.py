@@ -7,8 +7,6 @@ from typing import Annotated, Literal
 from cyclopts import Parameter
 from cyclopts.validators import Number
 
-from raflora.common.recipe.defaults import RecipeChoice
-
 Passes = Annotated[float | None, Parameter(validator=Number(gte=0.001, lte=10_000))]
 FromAdapter = Annotated[
     Path | None, Parameter(help="Warm start from the LoRA adapter in this PEFT folder or worker's state folder.")
@@ -65,9 +63,6 @@ class UpdateOptions:
     """Passes over each site's records, which the coordinator divides into rounds. The default depends on the task.
     If you give it, the coordinator adds no passes, but a language model's small site makes up to three times as
     many."""
-    recipe: RecipeChoice | None = None
-    """How the rank slices of a language or vision-language model are trained. The default is 5. Other tasks, and
-    private federations, have only one recipe (`raflora docs recipes`)."""
     global_rank: Annotated[int | None, Parameter(validator=Number(gte=1, lte=4096))] = None
     """The rank of the global adapter. The default follows from the model. A lower one trains faster on a CPU, and
     can learn less."""

@@ -14,13 +14,13 @@ from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import check_replaceable, open_table
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.report.plotting import PNG_SOFTWARE, Plot, write_png
-from raflora.simulation.report.pooled import DEFAULT, EARLIER, FLEXLORA, LOCAL, LOSS, POOLED, ROLES, Gap, gap_plot
+from raflora.simulation.report.pooled import DEFAULT, FLEXLORA, LOCAL, LOSS, POOLED, ROLES, Gap, gap_plot
 from raflora.simulation.report.real_sources import benchmark_rows, curves_plot
 from raflora.simulation.report.tables import decimals, points
 from raflora.simulation.results import Results
 
 SUMMARY_FILE = "pooled.csv"
-_SHOWN = (POOLED, DEFAULT, EARLIER, FLEXLORA, LOCAL)
+_SHOWN = (POOLED, DEFAULT, FLEXLORA, LOCAL)
 
 
 def summarize(gaps: Sequence[Gap], folder: Path, plots: Path, console: Console) -> dict[str, Any]:
@@ -93,7 +93,6 @@ def _row(gap: Gap, role: str) -> dict[str, Any]:
         "score": _rounded(score.final.mean),
         "score_sd": _rounded(score.final.sd),
         "over_pooled": _rounded(gap.ratio) if is_default else None,
-        f"rounds_to_score_of_{EARLIER}": gap.rounds_to_earlier if is_default else None,
     }
 
 

@@ -72,7 +72,7 @@ def _closing_lines(status: status_pb2.FederationStatus) -> list[Text]:
         is_open = status.security.startswith("INSECURE")
         parts.append(Text(f"Connections: {plain(status.security)}", style="bold red" if is_open else "dim"))
     privacy = "" if status.summary.mode in ("secure", "private") else status.privacy  # which would repeat the summary
-    for title, sentence in (("Head", status.head), ("Bases", status.bases), ("Privacy", privacy)):
+    for title, sentence in (("Head", status.head), ("Privacy", privacy)):
         if sentence:
             parts.append(Text(f"{title}: {plain(sentence)}", style="dim"))
     if forecast := shown_forecast(status):

@@ -49,7 +49,6 @@ def build_overview(status: pb.FederationStatus) -> dict[str, Any]:
         "outdated": named(status.outdated_clients),
         "security": status.security,
         "head": status.head,
-        "bases": status.bases,
         "exchanges_statistics": status.exchanges_statistics,
         "verdict": verdict_of(status, conditions),
         "explanation": status.explanation,

@@ -19,7 +19,7 @@ import numpy as np
 from raflora.common.lora.adapter import Adapter, Array, Factors, effective
 from raflora.common.lora.core_matrix import core_delta, directions_of, name_of_core, strengths_of, with_remainder
 from raflora.common.lora.remainder import Remainder
-from raflora.common.recipe.versions import FIRST, Recipe
+from raflora.common.recipe.versions import FOURTH, Recipe
 from raflora.common.system.threads import single_threaded_blas
 
 type Drift = Mapping[str, Array]  # by the wire name of a core matrix, [global_rank, global_rank]
@@ -54,7 +54,7 @@ def with_trained_slice(result: Factors, received: Factors, trained: Factors) -> 
     return with_remainder(trained, Factors(result.lora_A, columns))
 
 
-def drift_of(received: Mapping[str, Factors], result: Mapping[str, Factors], recipe: Recipe = FIRST) -> Drift:
+def drift_of(received: Mapping[str, Factors], result: Mapping[str, Factors], recipe: Recipe = FOURTH) -> Drift:
     """Return this round's drift, from the received adapter and the site's `local_result` of the round before."""
     drift = {}
     with single_threaded_blas():

@@ -15,14 +15,14 @@ import numpy as np
 
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer
-from raflora.common.recipe.versions import FIRST, Recipe
+from raflora.common.recipe.versions import FOURTH, Recipe
 from raflora.common.system.threads import single_threaded_blas
 
 _MIN_VARIANCE = 1e-6  # relative to the mean square; less is within the rounding error of the statistics
 
 
 def with_ridge_head(
-    adapter: Adapter, layer: OutputLayer, sums: HeadStatistics, *, of_labels: bool, recipe: Recipe = FIRST
+    adapter: Adapter, layer: OutputLayer, sums: HeadStatistics, *, of_labels: bool, recipe: Recipe = FOURTH
 ) -> Adapter | None:
     """Return the adapter with the computed output layer, or None if the features do not vary. Deterministic."""
     total = float(sums.counts.sum())

@@ -29,13 +29,11 @@ class TrainingPlan:
     corrects_drift: bool = False
     # See `name_for_sites`.
     recipe_name: str = ""
-    # A site that sends input moments whitens Muon's steps; no step weights apply.
-    uses_moments: bool = False
     # The number of rounds that share an epoch (epoch_parts.py); 0: a round has all examples.
     epoch_parts: int = 0
     # The number of this round's part, counted over all epochs.
     part_number: int = 0
-    # Cores are weighted by records alone, even without `uses_moments`.
+    # Cores are weighted by records alone.
     omits_step_weights: bool = False
     # Muon trains the slice and any core matrices (adapter_steps.py), and `muon_step` is 0.
     uses_adapter_muon: bool = False
@@ -53,7 +51,7 @@ class TrainingPlan:
     @property
     def has_parts(self) -> bool:
         """Whether the round trains on a part of the examples."""
-        return self.epoch_parts > 1 and not self.local_steps and (self.uses_moments or self.recipe.splits_epochs)
+        return self.epoch_parts > 1 and not self.local_steps
 
     @property
     def recipe(self) -> Recipe:

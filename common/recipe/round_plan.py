@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil, floor, inf
 
-from raflora.common.recipe.versions import FIRST
+from raflora.common.recipe.versions import FOURTH
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 
 MAX_EPOCH_PARTS = 4  # with more, a coordinator could shorten some sites' updates until they no longer hide the others
@@ -40,8 +40,8 @@ class Workload:
     seconds_left: float = inf
     is_masked: bool = False
     max_rounds: int = MAX_ROUNDS
-    min_blocks: int = int(FIRST.min_round_blocks)  # per round, at the largest site
-    overhead_share: float = FIRST.overhead_share
+    min_blocks: int = int(FOURTH.min_round_blocks)  # per round, at the largest site
+    overhead_share: float = FOURTH.overhead_share
     min_records: int = 0  # per round, at all sites together
 
     @property

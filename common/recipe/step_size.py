@@ -10,7 +10,7 @@ from math import inf, sqrt
 from typing import Any
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.versions import FIRST, Recipe
+from raflora.common.recipe.versions import FOURTH, Recipe
 
 MAX_MUON_STEP = 10.0  # workers reject a plan with a larger step
 
@@ -26,10 +26,8 @@ class StepFactors:
     sites: float = 1.0  # less if few sites correct their drift
     rounds: float = 1.0  # less if the coordinator has divided the passes into more rounds
     limit: float = inf  # on the product up to here
-    bases: float = 1.0  # less between bases from the data, where a step does more
     # The site's, for the whole round
     parts: float = 1.0  # less at a site with fewer parts than planned, which makes more epochs (`step_for_parts`)
-    whitening: float = 1.0  # more at a site that whitens
     # The optimizer's, for one step (`scheduled_factors`)
     warmup: float = 1.0
     length: float = 1.0  # less in a round of many steps
@@ -41,8 +39,8 @@ class StepFactors:
 def step_size(factors: StepFactors) -> Any:
     """Return the spectral norm of the step. Another order of the product would change the last bits of adapters."""
     product = factors.rate * factors.skew * factors.ratio * factors.sites
-    planned = min(product * factors.rounds, factors.limit) * factors.bases
-    at_site = planned * factors.parts * factors.whitening
+    planned = min(product * factors.rounds, factors.limit)
+    at_site = planned * factors.parts
     scheduled = at_site * factors.warmup * factors.length
     return scheduled * factors.layer * factors.damping * factors.slope
 
@@ -55,7 +53,6 @@ class RoundFacts:
     learning_rate: float
     skew: float  # see `rate_under_skew`
     corrected_sites: int  # the size of the cohort if it corrects drift, or 0
-    has_data_bases: bool
     shortening: float = 1.0  # the length of a round that the coordinator has planned, over that of a whole one
 
 
@@ -68,7 +65,6 @@ def planned_step(recipe: Recipe, facts: RoundFacts) -> float:
         sites=site_factor(facts.corrected_sites, recipe) if facts.corrected_sites else 1.0,
         rounds=facts.shortening**recipe.shortening_power,
         limit=MAX_MUON_STEP,
-        bases=recipe.data_bases_step if facts.has_data_bases else 1.0,
     )
     return float(step_size(factors))
 
@@ -79,19 +75,13 @@ def step_for_parts(plan: TrainingPlan, num_parts: int) -> tuple[float, float]:
     return factor * plan.learning_rate, step_size(StepFactors(plan.muon_step, parts=factor))
 
 
-def scheduled_factors(plan: TrainingPlan, done: int, steps: int, *, whitens: bool) -> StepFactors:
+def scheduled_factors(plan: TrainingPlan, done: int, steps: int) -> StepFactors:
     """Return the factors that do not depend on the data, for the step after `done` of a round's `steps`."""
     return StepFactors(
         rate=plan.muon_step,
-        whitening=_whitening_factor(plan) if whitens else 1.0,
         warmup=min(1.0, done / plan.warmup_steps) if plan.warmup_steps else 1.0,
         length=length_factor(steps, plan.recipe, corrects_drift=plan.corrects_drift),
     )
-
-
-def longest_step(plan: TrainingPlan) -> float:
-    """Return the step at a site that whitens it, if the plan allows that, before the optimizer's factors."""
-    return float(step_size(StepFactors(plan.muon_step, whitening=_whitening_factor(plan))))
 
 
 def muon_reach(plan: TrainingPlan, steps: int) -> float:
@@ -100,7 +90,7 @@ def muon_reach(plan: TrainingPlan, steps: int) -> float:
     It also bounds every entry. The root mean square of the entries is at most this over sqrt(rank).
     """
     distance = full_steps(plan.recipe, steps, corrects_drift=plan.corrects_drift)
-    return plan.recipe.muon_headroom * longest_step(plan) * distance
+    return plan.recipe.muon_headroom * plan.muon_step * distance
 
 
 def core_divisor(plan: TrainingPlan, steps: int) -> float:
@@ -108,7 +98,7 @@ def core_divisor(plan: TrainingPlan, steps: int) -> float:
 
     A large site has more weight and also moves further, so the small sites' data would otherwise hardly be learned.
     """
-    if not plan.muon_step or plan.uses_moments or plan.omits_step_weights or not plan.recipe.weighs_by_steps:
+    if not plan.muon_step or plan.omits_step_weights or not plan.recipe.weighs_by_steps:
         return 1.0
     return full_steps(plan.recipe, steps, corrects_drift=plan.corrects_drift)
 
@@ -118,25 +108,12 @@ def full_steps(recipe: Recipe, steps: int, *, corrects_drift: bool) -> float:
     return max(1, steps) * length_factor(max(1, steps), recipe, corrects_drift=corrects_drift)
 
 
-def site_factor(num_sites: int, recipe: Recipe = FIRST) -> float:
+def site_factor(num_sites: int, recipe: Recipe = FOURTH) -> float:
     """Return the factor `sites` in a round of this many sites that correct drift."""
     return min(1.0, sqrt(num_sites / recipe.corrected_sites))
 
 
-def length_factor(steps: int, recipe: Recipe = FIRST, *, corrects_drift: bool = False) -> float:
+def length_factor(steps: int, recipe: Recipe = FOURTH, *, corrects_drift: bool = False) -> float:
     """Return the factor `length` in a round with this many steps."""
     most = recipe.corrected_step if corrects_drift else 1.0
     return min(most, sqrt(most * recipe.full_steps / steps))
-
-
-def max_slope(recipe: Recipe, num_cores: int, *, is_whitened: bool) -> float:
-    """Return the slope above which the factor `slope` shrinks.
-
-    Whitened steps of a few layers are nearly unrelated, so their joint effect grows with the root of their number.
-    """
-    return recipe.whitened_slope * sqrt(min(num_cores, recipe.unrelated_cores)) if is_whitened else recipe.max_slope
-
-
-def _whitening_factor(plan: TrainingPlan) -> float:
-    """The plan has the factor `bases` for the sites that cannot whiten, and whitening replaces it."""
-    return plan.recipe.whitened_step / plan.recipe.data_bases_step if plan.uses_moments else 1.0

@@ -15,7 +15,7 @@ from raflora.common.errors import ConfigError
 
 @dataclass(frozen=True)
 class Recipe:
-    """The numbers of one version. The defaults are version 1."""
+    """The numbers of one version. The defaults are version 4."""
 
     # A core is stored as K / core_step, so that AdamW moves it this much faster than a factor. No version changes that.
     core_step: ClassVar[float] = 5.0
@@ -29,7 +29,7 @@ class Recipe:
     max_slope: float = 4.0  # the slope differs tenfold between models, so bounding it lets one setting serve all
     slope_decay: float = 0.95  # slope and loss are decaying maxima, so that one easy batch does not get a large step
     slice_rate: float = 1.0  # the share of the learning rate for everything that Muon does not train
-    full_rate_layers: float = inf  # with more layers below a frozen head, the slices' learning rate falls in proportion
+    full_rate_layers: float = 12.0  # with more layers below a frozen head, the slices' rate falls in proportion
 
     # Drift correction (common/lora/drift.py)
     drift_share: float = 0.8  # less than all, because the steps shrink from round to round
@@ -39,9 +39,8 @@ class Recipe:
 
     # Aggregation
     weighs_by_steps: bool = True  # False: a large site counts twice in the cores, by its weight and by its distance
-    step_weights_for_all: bool = True  # False: only for the tasks with `step_weights` (defaults.py)
     sites_without_momentum: float = 3.0  # so few sites fit their records without it, and overfit with it
-    few_classes_sites: float = 3.0  # the same for a closed-form head with fewer than `few_classes` classes
+    few_classes_sites: float = 10.0  # the same below a closed-form head of few classes, whose sites move alike
     max_momentum: float = 0.7  # with more, the adapter overshoots in the few rounds that a federation has
     unclipped_layers: float = 4.0  # with more layers, none comes near `largest_step`, so a secure site clips earlier
     muon_headroom: float = 1.5  # Newton-Schulz overshoots by a fifth, and a site may round its number of records
@@ -53,7 +52,9 @@ class Recipe:
     many_classes: float = 50.0
     few_classes_margin: float = 2.5  # and the less confidence the head keeps, to leave the adapter a gradient
     many_classes_margin: float = 1.5
-    two_classes_confidence: float = 1.0  # the most that it keeps of its calibrated logits; with `few_classes`, all
+    # A head with few classes reads only a few directions. If it weights them heavily, tiny changes of the adapter fit
+    # the training records, and the features learn nothing that generalizes.
+    two_classes_confidence: float = 0.2  # the most that it keeps of its calibrated logits; with `few_classes`, all
     token_margin: float = 4.0  # in NER, the frequent class O takes up most of the margin
     label_gap: float = 8.0  # with label sets, between the mean logits of a label's records and of the others
     hidden_gain: float = 0.5  # a hidden layer computes gain x + offset, where ReLU, GELU and tanh are nearly linear;
@@ -80,20 +81,13 @@ class Recipe:
     slope_power: float = 0.35  # it falls with this power of the slope; at 1, steep models hardly learn
     max_private_step: float = 100.0  # its largest root mean square singular value, over the learning rate
     half_step_signal: float = 5.0  # the step halves when the sum of all steps is this many times its noise
-    size_power: float = 1.0  # beyond one block, the harm of a step's noise grows with this power of its size
-    min_step_signal: float = 0.0  # below it, the rounds add nothing to a head, which then gets its largest share
+    size_power: float = 0.5  # beyond one block, the harm of a step's noise grows with this power of its size
+    min_step_signal: float = 3.0  # below it, the rounds add nothing to a head, which then gets its largest share
 
     # `aggregation.private_step = "orthogonal"`. docs/decisions/0049 has the reasons.
     orthogonal_step: float = 90.0  # a step's spectral norm at a slope of 1, over the learning rate
     orthogonal_slope_power: float = 0.8  # the best step falls almost in proportion to the slope
     orthogonal_half_signal: float = 1.0  # takes the place of `half_step_signal`
-
-    # Input moments (common/moments_and_sketches/moments.py) and bases from the data
-    uses_moments: bool = False  # with a merge by moments, Muon whitens by them, and cores are not weighted by steps
-    whitened_slope: float = 1.3  # takes the place of `max_slope`, over the root of the number of cores
-    unrelated_cores: float = 72.0  # more cores do not raise that bound, since a deep model would then oscillate
-    whitened_step: float = 1.6  # the factor on Muon's step, which whitening shortens where it would do harm
-    data_bases_step: float = 0.6  # the factor without whitening between bases from the data, where a step does more
 
     # The rules that recipe 5, the default of language and vision-language models, turns on
     drift_includes_slice: bool = False  # the slice's change counts too, and the directions need not be orthogonal
@@ -101,7 +95,7 @@ class Recipe:
     clips_by_factor: bool = False  # lora_A, lora_B and the cores are each judged against their own median
     unit_rows: bool = False  # a slice's lora_A has rows of unit length; False: both factors have equal lengths
     keeps_momentum: bool = False  # a site keeps Muon's momentum between rounds
-    splits_epochs: bool = False  # `training.epoch_parts` applies even without input moments
+    splits_epochs: bool = False  # `training.epoch_parts` applies
     transfers_changes: bool = False  # `adapter.transfer = "changes"` applies
     ends_with_local_pass: bool = False  # a site personalizes by one more pass of the rounds' task
 
@@ -129,27 +123,10 @@ class Recipe:
         return min(self.max_rank_factor, 1 / sqrt(rank_share))
 
 
-FIRST = Recipe()
-# A head with few classes reads only a few directions. If it weights them heavily, tiny changes of the adapter fit the
-# training records, and the features learn nothing that generalizes.
-_SECOND = replace(FIRST, two_classes_confidence=0.2)
-# Sites that learn the same few classes move alike, so their mean is hardly shorter, and momentum overshoots.
-_THIRD = replace(_SECOND, few_classes_sites=10.0)
-_FOURTH = replace(
-    _THIRD,
-    # Between bases from the data, steps without whitening learn little but the directions with the most variance.
-    uses_moments=True,
-    # A private step on all blocks is too short to add anything to a head if all of its noise counts.
-    size_power=0.5,
-    min_step_signal=3.0,
-    # On all blocks of an encoder, slices of a high rank destroy the features at the rate that suits two blocks.
-    full_rate_layers=12.0,
-    # Regression, DPO, seq2seq and speech show no consistent gain from step weights.
-    step_weights_for_all=False,
-)
-# Slices learn as fast as cores, without a sketch, moments, whitening or a slope.
+FOURTH = Recipe()
+# Slices learn as fast as cores, and no slope bounds a step.
 _FIFTH = replace(
-    _FOURTH,
+    FOURTH,
     muon_ratio=0.0,
     weight_step=80.0,
     direction_step=60.0,
@@ -170,10 +147,8 @@ _FIFTH = replace(
     ends_with_local_pass=True,
 )
 VERSIONS: Mapping[str, Recipe] = {
-    "1": FIRST,
-    "2": _SECOND,
-    "3": _THIRD,
-    "4": _FOURTH,
+    **dict.fromkeys(("1", "2", "3"), FOURTH),  # stored manifests and plans have these names
+    "4": FOURTH,
     "5": _FIFTH,
 }
 LATEST = "4"
@@ -181,12 +156,10 @@ WITH_ADAPTER_MUON = "5"  # takes the place of LATEST with `training.optimizer = 
 
 # The constants that no site reads. A version that changes only these needs no upgraded workers.
 _COORDINATOR_ONLY = (
-    "uses_moments",
     "size_power",
     "min_step_signal",
     "full_rate_layers",
     "full_rate_rounds",
-    "step_weights_for_all",
     "unit_rows",
     "nesterov_momentum",
     "clips_by_factor",
@@ -217,9 +190,9 @@ def _read_by_sites(recipe: Recipe) -> dict[str, object]:
 def recipe_named(name: str) -> Recipe:
     """Return the recipe for a version, or for an experiment's "VERSION FIELD=VALUE ...". Raises ConfigError.
 
-    A switch is 0 or 1. An empty name stands for version 1.
+    A switch is 0 or 1. An empty name stands for version 4.
     """
-    version, *overrides = name.split() or ["1"]
+    version, *overrides = name.split() or ["4"]
     if version not in VERSIONS:
         raise ConfigError(f"recipe {version!r}: this release knows {', '.join(VERSIONS)}; upgrade raflora")
     changes = dict(override.split("=") for override in overrides)

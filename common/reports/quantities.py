@@ -47,7 +47,6 @@ class Quantity:
     protections: Collection[Protection] = (Protection.PLAIN, Protection.SECURE)  # of the federations that have it
     clip: float = 1.0  # in a private federation, the largest length of one record's or person's values
     is_uploaded: bool = False  # it comes from the training records, and is sent and protected like an update
-    gives_bases: bool = False  # it takes the place of head statistics in the exchange before round 1
     is_requested: bool = False  # it comes only in a round of its own
     counts_test_records: bool = True  # otherwise `bound` holds whatever their number
 
@@ -82,32 +81,6 @@ HEAD_STATISTICS = Quantity(
     left_out=lambda limits: f"classes with fewer than {limits.min_class_records} records are left out",
     protections=tuple(Protection),
     is_uploaded=True,
-)
-INPUT_MOMENTS = Quantity(
-    name="input_moments",
-    mark="; offers input moments",
-    words=lambda _: (
-        "in each round, input moments: how the inputs of the adapted layers vary together over the round's records, "
-        "from which their topics or image styles can be inferred, and some of their words, even rare ones"
-    ),
-    switch="Whether to send input moments with each update, if the federation merges core matrices by them. They "
-    "reveal the topics of the site's inputs and some of their words, even rare ones.",
-    follows=(HEAD_STATISTICS.setting,),
-    is_uploaded=True,
-)
-BASIS_SKETCH = Quantity(
-    name="basis_sketch",
-    mark="; offers a basis sketch",
-    words=lambda _: (
-        "once, a basis sketch: the main directions of the adapted layers' inputs and gradients over up to 256 training "
-        "records, from which most words of their inputs and targets can be listed, including names and numbers that "
-        "occur only once; again after a retraining"
-    ),
-    switch="Whether to send a basis sketch before round 1, if the federation starts its bases from the data. It "
-    "reveals most words of up to 256 records, including names and numbers that occur only once.",
-    follows=(HEAD_STATISTICS.setting, INPUT_MOMENTS.setting),
-    is_uploaded=True,
-    gives_bases=True,
 )
 CLASS_COUNTS = Quantity(
     name="class_counts",
@@ -236,8 +209,6 @@ NOISED_COUNTS = Quantity(
 )
 _DECLARED = (
     HEAD_STATISTICS,
-    INPUT_MOMENTS,
-    BASIS_SKETCH,
     CLASS_COUNTS,
     DATA_SUMMARY,
     CALIBRATION,

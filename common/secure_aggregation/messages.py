@@ -31,9 +31,7 @@ _OFFERED = {
 }
 _FLAGS = ("has_cores", "has_loss")  # written only if false
 # Marks at the end of an offer's plan, which is signed.
-KNOWS_MOMENTS = " knows moments"
-HAS_MOMENTS = " has moments"
-KNOWS_WIDE_CORES = " knows wide cores"
+OMITS_STEP_WEIGHTS = " knows moments"  # stored offers have these words
 HAS_STEP_WEIGHTS = " has step weights"
 BALANCES_SITES = " balances sites"
 KNOWS_TOKEN_LAYERS = " knows token layers"  # noqa: S105
@@ -150,8 +148,6 @@ def member_of(offer: Offer, client_id: str, rank: int, signer: Certificate | Non
         confirms=offer.confirms,
         needs_confirmation=offer.plan.removesuffix(CONFIRMS).endswith(NEEDS_CONFIRMATION),
         key_digest="" if signer is None else signer.key_digest,
-        has_moments=HAS_MOMENTS in offer.plan,
-        knows_wide_cores=KNOWS_WIDE_CORES in offer.plan,
         knows_token_layers=KNOWS_TOKEN_LAYERS in offer.plan,
         freezes_token_layers=FREEZES_TOKEN_LAYERS in offer.plan,
     )
@@ -160,7 +156,7 @@ def member_of(offer: Offer, client_id: str, rank: int, signer: Certificate | Non
 def check_marks(offer: Offer, plan: TrainingPlan, whose: str) -> None:
     """Raise ProtocolTooOld unless the offer for a training round promises the weights that this plan asks for."""
     asked = {
-        KNOWS_MOMENTS: plan.uses_moments or plan.omits_step_weights,
+        OMITS_STEP_WEIGHTS: plan.omits_step_weights,
         HAS_STEP_WEIGHTS: plan.has_step_weights,
         BALANCES_SITES: plan.balances_sites,
     }

@@ -16,7 +16,6 @@ type Numbers = NDArray[np.float64]
 
 WORD_BYTES = 2
 MAX_MEMBERS = 4096  # per sum; each member's rounding error takes one quantization step off the range
-MAX_REFINEMENT = 2**16  # which fills a 32-bit word
 _LARGEST = 2**15  # the largest magnitude of a signed word
 _SLACK = 2.0  # in multiples of learning rate x steps; the largest change observed with AdamW is 1.01
 
@@ -36,23 +35,18 @@ def steps_of(num_examples: int, *, local_steps: int, local_epochs: float, batch_
     return local_steps or ceil(ceil(num_examples / batch_size) * local_epochs)
 
 
-def to_words(
-    changes: Numbers, weight: float, *, limit: float, members: int, dither: str = "", refinement: int = 1
-) -> Words:
+def to_words(changes: Numbers, weight: float, *, limit: float, members: int, dither: str = "") -> Words:
     """Clip the changes to `limit`, multiply them by `weight` and quantize them for a sum of `members` vectors.
 
     With `dither`, which seeds it, rounding is stochastic, so that a change below half a step still counts on average.
-    A `refinement` above 1 divides the step, and gives 32-bit words.
     """
-    steps = np.clip(changes, -limit, limit) * (weight * (_LARGEST - members) * refinement / limit)
+    steps = np.clip(changes, -limit, limit) * (weight * (_LARGEST - members) / limit)
     if dither:
         steps += (np.frombuffer(shake_128(dither.encode()).digest(len(steps)), np.uint8) - 127.5) / 256
-    if refinement > 1:
-        return np.rint(steps).astype(np.int32).view(np.uint32)
     return np.rint(steps).astype(np.int16).view(np.uint16)
 
 
-def from_words(words: Words, *, limit: float, members: int, refinement: int = 1) -> Numbers:
+def from_words(words: Words, *, limit: float, members: int) -> Numbers:
     """Dequantize words. A sum of words yields the sum of the values that they represent."""
-    signed: Numbers = words.view(np.int32 if refinement > 1 else np.int16).astype(np.float64)
-    return signed * (limit / (_LARGEST - members) / refinement)
+    signed: Numbers = words.view(np.int16).astype(np.float64)
+    return signed * (limit / (_LARGEST - members))

@@ -72,8 +72,6 @@ class Member:
     confirms: bool = False  # it promises the consistency round, which a sum has if all its members do
     needs_confirmation: bool = False  # it shares its noise only in such a sum
     key_digest: str = ""  # of its certificate
-    has_moments: bool = False  # it has its own, and does not stand in with the identity
-    knows_wide_cores: bool = False  # it can send its cores in 32-bit words, and the federation allows that
     knows_token_layers: bool = False  # it leaves them out if the sum would not hide them, which a custom script cannot
     freezes_token_layers: bool = False  # it has not trained them
 
@@ -109,7 +107,6 @@ class Roster:
     core_limit: float = 0.0  # their clipping limit, before a layer's factor; 0: there are none
     core_divisors: tuple[float, ...] = ()  # of each member's number of examples, as in Manifest.core_steps
     epoch_part: tuple[int, ...] = ()  # the plan's `part_number` and `epoch_parts`, if it has parts
-    core_refinement: int = 1  # divides their quantization step; above 1, they have 32-bit words
     # The longest change of a row of lora_A and of a column of lora_B, in narrow words. Empty: they have 16 bits.
     change_bounds: tuple[float, ...] = ()
 
@@ -122,8 +119,6 @@ class Roster:
             header += [self.core_limit.hex(), *(weight.hex() for weight in self.core_weights.values())]
         header += self.epoch_part
         header += [f"change bound {bound.hex()}" for bound in self.change_bounds]
-        header += [f"core refinement {self.core_refinement}"] * self.has_wide_cores
-        header += [f"{m.client_id} has moments" for m in self.members if m.has_moments and self.sums_moments]
         header += [f"{m.client_id} {m.noise.hex()} {m.shares_noise}" for m in self.members if m.noise]
         header += [m.key_digest for m in self.members if self.is_confirmed]  # all must accept the same signatures
         members = [
@@ -144,11 +139,6 @@ class Roster:
     def is_confirmed(self) -> bool:
         """Whether shares are revealed only for a list of arrivals that `threshold` of its members have signed."""
         return all(member.confirms for member in self.members)
-
-    @property
-    def has_wide_cores(self) -> bool:
-        """Whether the cores have 32-bit words, which then come first in a vector."""
-        return self.core_refinement > 1
 
     @property
     def scaled_limit(self) -> float:
@@ -194,13 +184,6 @@ class Roster:
         weights = self._capped({m.client_id: m.num_examples / divisor for m, divisor in pairs if m.has_cores})
         hides = self._hides(weights, weights)
         return {name: weights.get(name, 0.0) * hides for name in self.places}
-
-    @cached_property
-    def sums_moments(self) -> bool:
-        """Whether the cores are summed with input moments. If some members have none, the rest must hide each other."""
-        trained = {name: weight for name, weight in self.core_weights.items() if weight}
-        own = {name: weight for name, weight in trained.items() if self.member(name).has_moments}
-        return bool(own) and (own == trained or self._hides_after_dropouts(own))
 
     @cached_property
     def sums_loss(self) -> bool:

@@ -1,27 +1,18 @@
-"""The rosters of uploads, whose ranges and weights the coordinator and every member derive from the plan."""
+"""The roster of a training round, whose ranges and weights the coordinator and every member derive from the plan."""
 
 from collections.abc import Sequence
 from dataclasses import replace
-from math import sqrt
 
-from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.moments_and_sketches.basis_sketch import sketch_roster
-from raflora.common.moments_and_sketches.moment_sum import MomentSum
-from raflora.common.moments_and_sketches.moments import LARGEST
 from raflora.common.recipe.adapter_steps import largest_change
 from raflora.common.recipe.step_size import core_divisor, muon_reach
 from raflora.common.recipe.update_weight import update_weight
-from raflora.common.secure_aggregation.core_sum import CoreSum
 from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
-from raflora.common.secure_aggregation.quantization import MAX_REFINEMENT, limit_of, steps_of
+from raflora.common.secure_aggregation.quantization import limit_of, steps_of
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
-from raflora.common.secure_aggregation.wide_sum import statistics_roster
 
-# These define a secure sum's words, so no recipe can change them.
+# This defines a secure sum's words, so no recipe can change it.
 _PEAK = 2.0  # the range for Muon's slices, over the bound on their root mean square
-_SHORT_STEPS = 16
-_MAX_NARROW_STEPS = 128  # up to here, finer cores are not worth their traffic
 
 
 def training_roster(
@@ -34,18 +25,12 @@ def training_roster(
     roster = Roster(attempt, tuple(members), _limit(plan, max(steps)), min_organisations)
     if not has_cores:
         return roster
-    limit = _core_limit(plan, max(steps))
-    roster = replace(
+    return replace(
         roster,
-        core_limit=limit,
+        core_limit=_core_limit(plan, max(steps)),
         core_divisors=tuple(core_divisor(plan, each) for each in steps),
         epoch_part=(plan.part_number, plan.epoch_parts) if plan.has_parts else (),
     )
-    if roster.sums_moments and all(member.knows_wide_cores for member in members):
-        roster = replace(roster, core_refinement=core_refinement(plan, max(steps)))
-    # Whitening has already divided a core by the root of its moments. A smaller range gives finer words.
-    is_whitened = plan.uses_moments and roster.sums_moments
-    return replace(roster, core_limit=limit / sqrt(LARGEST)) if is_whitened else roster
 
 
 def with_narrow_words(roster: Roster, bounds: Sequence[float]) -> Roster:
@@ -56,29 +41,6 @@ def with_narrow_words(roster: Roster, bounds: Sequence[float]) -> Roster:
     if len(roster.members) > MAX_NARROW_MEMBERS or not roster.limit:
         return roster
     return replace(roster, change_bounds=tuple(bound * roster.limit for bound in bounds))
-
-
-def core_refinement(plan: TrainingPlan, steps: int) -> int:
-    """Return the divisor that gives the cores of a long round the quantization step of a short one, or 1.
-
-    Their range grows with the steps, but they hardly do, and dividing by the moments amplifies the rounding. The step
-    gets no finer than that: a nearly exact sum of a few bfloat16 values with known weights could be taken apart.
-    """
-    if steps <= _MAX_NARROW_STEPS:
-        return 1
-    return min(int(_core_limit(plan, steps) / _core_limit(plan, _SHORT_STEPS)), MAX_REFINEMENT)
-
-
-def core_sum_of(roster: Roster, spec: AdapterSpec) -> CoreSum:
-    """Return how the cores of updates with this spec are summed."""
-    return (MomentSum if roster.sums_moments else CoreSum)(roster, spec)
-
-
-def exchange_roster(attempt: Attempt, members: Sequence[Member], min_organisations: int, bases_rank: int) -> Roster:
-    """Return the roster of an exchange or a noised sum. `bases_rank` is the global rank if it gives the bases, or 0."""
-    if bases_rank:
-        return sketch_roster(attempt, members, bases_rank, min_organisations)
-    return statistics_roster(attempt, members, min_organisations)
 
 
 def steps_in(plan: TrainingPlan, num_examples: int) -> int:

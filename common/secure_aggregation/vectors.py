@@ -2,14 +2,14 @@
 
 A segment holds the rows of lora_A and the columns of lora_B for its rank indices. The first segment also holds the
 fully trained tensors and ends with the metrics. A vector's length thus depends only on the layers and the rank, and a
-segment has the same offset in every vector. Wide cores (`Roster.has_wide_cores`) precede all other tensors.
+segment has the same offset in every vector.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from math import prod
 
-from raflora.common.lora.adapter import AdapterSpec, TensorShape
+from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import name_of_lora_A, name_of_lora_B
 from raflora.common.secure_aggregation.narrow_words import narrow_words_of
 from raflora.common.secure_aggregation.quantization import WORD_BYTES
@@ -54,27 +54,17 @@ def vector_bytes(spec: AdapterSpec, rank: int, *, is_narrow: bool = False) -> in
     return WORD_BYTES * segment_words(spec, (0, rank), is_narrow=is_narrow)
 
 
-def wide_core_bytes(spec: AdapterSpec, global_rank: int) -> int:
-    """Return the number of bytes that wide cores add to a vector."""
-    return WORD_BYTES * len(spec.modules) * global_rank**2
-
-
 def segment_words(spec: AdapterSpec, segment: tuple[int, int], *, is_narrow: bool = False) -> int:
     """Return the number of words in a segment."""
     of_pieces = sum(piece.num_words(is_narrow=is_narrow) for piece in pieces_of(spec, segment))
     return of_pieces + (len(METERS) if segment[0] == 0 else 0)
 
 
-def pieces_of(spec: AdapterSpec, segment: tuple[int, int], wide: Collection[str] = ()) -> Iterator[Piece]:
-    """Yield the pieces of a segment, excluding the metrics. `wide` names the tensors with 32-bit words."""
+def pieces_of(spec: AdapterSpec, segment: tuple[int, int]) -> Iterator[Piece]:
+    """Yield the pieces of a segment, excluding the metrics."""
     low, high = segment
-    for tensor in tensors_in_order(spec, wide) if low == 0 else ():
+    for tensor in spec.tensors if low == 0 else ():
         yield Piece(tensor.name, (0, 1), (0, prod(tensor.shape)))
     for module in spec.modules:
         yield Piece(name_of_lora_A(module.name), (low, high), (0, module.in_features), is_factor=True)
         yield Piece(name_of_lora_B(module.name), (0, module.out_features), (low, high), is_scaled=True, is_factor=True)
-
-
-def tensors_in_order(spec: AdapterSpec, wide: Collection[str]) -> list[TensorShape]:
-    """Return the tensors of the first segment, beginning with those that have 32-bit words."""
-    return sorted(spec.tensors, key=lambda tensor: tensor.name not in wide)

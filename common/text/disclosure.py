@@ -20,8 +20,8 @@ PROGRESS = (
 )
 SHORT_ROUNDS = (
     "one update per round, with its number of steps if time runs out. The coordinator plans the rounds: few for small "
-    "sites, and up to about {rounds:,} for large ones. {what} can come from as few as {records} records, or all of a "
-    "smaller site's, and then reveals more of each. To raise this minimum, which the coordinator is told: "
+    "sites, and up to about {rounds:,} for large ones. An update can come from as few as {records} records, or all of "
+    "a smaller site's, and then reveals more of each. To raise this minimum, which the coordinator is told: "
     "--set policy.min_examples=N"
 )
 MAX_PASSES = (

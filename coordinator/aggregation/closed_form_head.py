@@ -17,7 +17,7 @@ import numpy as np
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer, label_impurity
 from raflora.common.recipe.rules import head_confidence, head_margin, rate_under_skew
-from raflora.common.recipe.versions import FIRST, Recipe
+from raflora.common.recipe.versions import FOURTH, Recipe
 from raflora.common.system.threads import single_threaded_blas
 
 _MIN_VARIANCE = 1e-6  # relative to the mean square; less is within the rounding error of the statistics
@@ -25,7 +25,7 @@ _SAMPLES = 4096  # simulated records on which the temperature is fitted
 _SCALES = np.geomspace(1e-3, 1.0, 64)  # the candidates for t, relative to the largest allowed
 
 
-def with_identity_hidden_layers(adapter: Adapter, layer: OutputLayer, recipe: Recipe = FIRST) -> Adapter:
+def with_identity_hidden_layers(adapter: Adapter, layer: OutputLayer, recipe: Recipe = FOURTH) -> Adapter:
     """Return the adapter with the head's square hidden layers and normalization layers set to pass their input on.
 
     These layers stay frozen, and a random one would lose part of what the base model's features say about the class.
@@ -51,7 +51,7 @@ def with_closed_form_head(
     skew: float = 1.0,
     *,
     of_tokens: bool = False,
-    recipe: Recipe = FIRST,
+    recipe: Recipe = FOURTH,
 ) -> Adapter | None:
     """Return the adapter with the computed output layer, or None if the statistics do not determine one.
 
@@ -76,7 +76,7 @@ def with_closed_form_head(
     return Adapter(adapter.modules, {**adapter.tensors, **{name: v.astype(np.float32) for name, v in head.items()}})
 
 
-def skew_factor(site_impurities: float, counts: Numbers, recipe: Recipe = FIRST) -> float:
+def skew_factor(site_impurities: float, counts: Numbers, recipe: Recipe = FOURTH) -> float:
     """Return the factor on the learning rate, from the sum of their `site_impurity` and the overall counts."""
     overall = label_impurity(counts)
     return rate_under_skew(recipe, site_impurities / overall) if overall else 1.0

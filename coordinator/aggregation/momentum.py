@@ -27,7 +27,7 @@ import numpy as np
 from raflora.common.lora.adapter import Adapter, Array, Factors
 from raflora.common.lora.codec import StoredAdapter, module_in, only_module, tensor_in
 from raflora.common.recipe.momentum import server_momentum
-from raflora.common.recipe.versions import FIRST, Recipe
+from raflora.common.recipe.versions import FOURTH, Recipe
 from raflora.coordinator.aggregation.low_rank import completed
 from raflora.coordinator.aggregation.method import MergedModule
 from raflora.coordinator.aggregation.stacking import canonical, decompose
@@ -75,7 +75,7 @@ class Momentum:
 
 
 def coefficient_of(
-    setting: float | Literal["auto"], num_examples: Sequence[int], recipe: Recipe = FIRST, num_classes: int = 0
+    setting: float | Literal["auto"], num_examples: Sequence[int], recipe: Recipe = FOURTH, num_classes: int = 0
 ) -> float:
     """Return beta for a round whose updates have these weights."""
     return server_momentum(recipe, num_examples, num_classes) if setting == "auto" else setting

@@ -48,8 +48,6 @@ class RoundReport:
     certificate: RoundCertificate = NO_ROUND_CERTIFICATE
     clipping: Clipping = NO_CLIPPING
     lacks_cores: bool = False  # as in MaskedSum
-    lacks_moments: bool = False  # the federation merges cores by input moments, but this round took their mean
-    updates_without_moments: int = 0  # in a federation that asks for them
     has_coarse_sum: bool = False  # see MaskedSum.is_coarse
 
     def to_json(self) -> dict[str, Any]:

@@ -5,8 +5,8 @@ however many clients there are. The exception is a layer narrower than five time
 module's factors are loaded. This module never writes or waits.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from pathlib import Path
 
@@ -15,18 +15,16 @@ from threadpoolctl import threadpool_limits
 from raflora.common.changes.row_file import RowFile
 from raflora.common.changes.upload import ChangeLayout
 from raflora.common.errors import AdapterMismatch, InvalidRequest
-from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, MixedRankAdapter
+from raflora.common.lora.adapter import Adapter, AdapterSpec, MixedRankAdapter
 from raflora.common.lora.codec import Layout, StoredAdapter, WireDtype
 from raflora.common.lora.core_matrix import slice_core_names, with_zero_cores, without_cores
-from raflora.common.moments_and_sketches.moments import with_moments
 from raflora.common.system.memory import keep_memory_flat
 from raflora.coordinator.aggregation.clipping import ChangeRule
 from raflora.coordinator.aggregation.contents import ChangeFile, HeldUpdate, UpdateContent, UpdateFile
 from raflora.coordinator.aggregation.merge import AggregationResult, MapFunction, RoundMerge
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.momentum import Momentum
-from raflora.coordinator.aggregation.site_updates import SiteUpdate, with_clipping
-from raflora.coordinator.moments_and_sketches.moment_merge import updates_of
+from raflora.coordinator.aggregation.site_updates import SiteUpdate, SiteUpdates, with_clipping
 
 _LAYOUTS_KEPT = 64  # more distinct ranks than a federation has; bounds the cache
 
@@ -42,7 +40,6 @@ class AggregationInput:
     num_examples: int
     steps: int = 1  # the optimizer steps that the client took; used by a ChangeRule
     core_steps: float = 1.0  # the core matrices are weighted by num_examples / core_steps; see Manifest.core_steps
-    has_moments: bool = False  # the file also holds the input moments of its core matrices
 
 
 @dataclass(frozen=True)
@@ -76,23 +73,6 @@ class AggregationJob:
         """The spec of the global adapter, which excludes those core matrices."""
         return without_cores(self.spec)
 
-    @cached_property
-    def spec_with_moments(self) -> AdapterSpec:
-        """The spec of the inputs that hold moments."""
-        return with_moments(self.spec, self.global_rank)
-
-    def layout_of(self, entry: AggregationInput) -> Layout:
-        """Return the layout of an input's file."""
-        kind = entry.rank, entry.has_moments
-        if kind not in self._layouts:
-            spec = self.spec_with_moments if entry.has_moments else self.spec
-            self._layouts[kind] = _layout(spec, entry.rank, self.wire_dtype)
-        return self._layouts[kind]
-
-    @cached_property
-    def _layouts(self) -> dict[tuple[int, bool], Layout]:
-        return {}
-
 
 @dataclass(frozen=True)
 class EffectiveUpdate:
@@ -104,7 +84,6 @@ class EffectiveUpdate:
     steps: int = 1  # the optimizer steps that the client took; used by a ChangeRule
     scaling: float = 1.0  # the scaling that is folded in; used by a ChangeRule
     core_steps: float = 1.0  # as in AggregationInput
-    moments: Mapping[str, Array] = field(default_factory=dict)  # of its core matrices, by wire name; empty: none
     change: RowFile | None = None  # the compressed upload; if given, it is merged in place of `adapter`
 
 
@@ -118,15 +97,16 @@ def aggregate(job: AggregationJob, run: MapFunction = map) -> AggregationResult:
 
 def merge_of(job: AggregationJob, run: MapFunction = map) -> RoundMerge:
     """Decide on the clipping, which needs the sizes of all changes, and return the merge."""
-    change_layouts = {entry.rank: ChangeLayout(job.layout_of(entry)) for entry in job.inputs}
+    layouts = {rank: _layout(job.spec, rank, job.wire_dtype) for rank in {entry.rank for entry in job.inputs}}
+    change_layouts = {rank: ChangeLayout(layout) for rank, layout in layouts.items()}
 
     def content_of(entry: AggregationInput) -> UpdateContent:
         if job.has_changes:
             return ChangeFile(entry.scaling, RowFile(entry.path, change_layouts[entry.rank], entry.client_id))
-        return UpdateFile(entry.scaling, entry.client_id, entry.path, job.layout_of(entry))
+        return UpdateFile(entry.scaling, entry.client_id, entry.path, layouts[entry.rank])
 
     sites = [SiteUpdate(e.client_id, content_of(e), e.rank, e.num_examples, e.steps, e.core_steps) for e in job.inputs]
-    inputs = updates_of(sites, bool(job.cores), frozenset(e.client_id for e in job.inputs if e.has_moments))
+    inputs = SiteUpdates(sites, bool(job.cores))
     previous = StoredAdapter(job.previous, _layout(job.previous_spec, job.global_rank, WireDtype.FLOAT32))
     merge = RoundMerge(previous, inputs, job.options, job.levels, job.momentum, job.balances and inputs.has_cores)
     return merge if job.rule is None else with_clipping(merge, inputs, job.rule, run)
@@ -151,8 +131,7 @@ def aggregate_adapters(
     for update in updates:
         if _shapes_of(update.adapter) != shapes:
             raise AdapterMismatch(f"{update.client_id}: its modules or tensors differ from the global adapter's")
-    senders = frozenset(update.client_id for update in updates if update.moments)
-    inputs = updates_of([_site_update(update) for update in updates], has_cores, senders)
+    inputs = SiteUpdates([_site_update(update) for update in updates], has_cores)
     merge = RoundMerge(previous, inputs, options, tuple(levels), momentum, balances and has_cores)
     return (merge if rule is None else with_clipping(merge, inputs, rule, map)).run(run)
 
@@ -165,7 +144,7 @@ def initialize_pool() -> None:
 
 def _site_update(update: EffectiveUpdate) -> SiteUpdate:
     adapter = update.adapter
-    held = HeldUpdate(update.scaling, adapter.modules, {**adapter.tensors, **update.moments})
+    held = HeldUpdate(update.scaling, adapter.modules, adapter.tensors)
     return SiteUpdate(
         client_id=update.client_id,
         content=held if update.change is None else ChangeFile(update.scaling, update.change),

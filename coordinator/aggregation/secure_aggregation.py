@@ -6,7 +6,7 @@ previous directions. Core matrices are in the first segment, to which every site
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from hashlib import sha256
 from math import hypot, inf, prod
 from pathlib import Path
@@ -19,13 +19,13 @@ from raflora.common.errors import CorruptTransfer, InvalidRequest
 from raflora.common.lora.adapter import CORE, Adapter, AdapterSpec, Array, Factors
 from raflora.common.lora.codec import StoredAdapter, name_of_lora_A, name_of_lora_B
 from raflora.common.lora.core_matrix import name_of_core, slice_core_names
+from raflora.common.recipe.families import layer_factor
 from raflora.common.secure_aggregation import crypto
 from raflora.common.secure_aggregation.messages import RevealedShares, open_segments
 from raflora.common.secure_aggregation.narrow_words import MAX_BOUND, MIN_BOUND, headroom_of, rounding_error
 from raflora.common.secure_aggregation.quantization import Words, from_words
 from raflora.common.secure_aggregation.roster import Member, Roster
 from raflora.common.secure_aggregation.shamir import recover
-from raflora.common.secure_aggregation.training_roster import core_sum_of
 from raflora.common.secure_aggregation.vectors import METERS, pieces_of, segment_words
 from raflora.common.secure_aggregation.wide_sum import WideWords
 from raflora.common.system.threads import in_threads
@@ -120,15 +120,7 @@ def mean_change(inputs: MaskedInputs, spec: AdapterSpec, global_rank: int) -> Ma
 
     Raises InvalidRequest if no segment may be unmasked, or CorruptTransfer if a revealed share is invalid.
     """
-    unmasking = _Unmasking(inputs)
-    num_wide = _num_wide_words(inputs.roster, spec, global_rank)
-
-    def total(segment: int, offset: int, count: int) -> Words:
-        words = unmasking.total(segment, offset, count, np.uint16)
-        if num_wide and segment == 0:  # the same mask streams, read as 32-bit words
-            words[: 2 * num_wide] = unmasking.total(0, 0, num_wide, np.uint32).view(np.uint16)
-        return words
-
+    total = partial(_Unmasking(inputs).total, word=np.uint16)
     return dequantized(inputs.roster, inputs.vectors, total, spec, global_rank)
 
 
@@ -139,14 +131,9 @@ def dequantized(
     spec: AdapterSpec,
     global_rank: int,
 ) -> MaskedSum:
-    """Return the mean changes. `total` returns the sum of a segment, given its index, offset and number of words.
-
-    All of these are in 16-bit words, of which each value of a wide core takes two.
-    """
+    """Return the mean changes. `total` returns the sum of a segment, given its index, offset and number of words."""
     _check_opens(roster, arrived)
-    cores = core_sum_of(roster, spec)
-    wide = slice_core_names((m.name for m in spec.modules), cores.names) if roster.has_wide_cores else frozenset()
-    spec = cores.spec
+    cores = slice_core_names((m.name for m in spec.modules), (t.name for t in spec.tensors))
     changes = {tensor.name: np.zeros((1, prod(tensor.shape))) for tensor in spec.tensors}
     factors: list[SummedPiece] = []
     of_cores = sum(weight for name, weight in roster.core_weights.items() if name in arrived) or inf
@@ -156,29 +143,27 @@ def dequantized(
     is_narrow = bool(roster.change_bounds)
     for segment, bounds in enumerate(roster.segments):
         count = segment_words(spec, bounds, is_narrow=is_narrow)
-        count += _num_wide_words(roster, spec, global_rank) * (segment == 0)
         if roster.opens(segment, arrived):
             words = total(segment, offset, count)
             at = 0
             sent = sum(weight for name, weight in roster.weights(segment).items() if name in arrived)
-            for piece in pieces_of(spec, bounds, wide):
-                size = piece.num_words(is_narrow=is_narrow) * (2 if piece.name in wide else 1)
+            for piece in pieces_of(spec, bounds):
+                size = piece.num_words(is_narrow=is_narrow)
                 if piece.is_factor:
                     factors.append(SummedPiece(piece, words[at : at + size], roster, segment, sent))
                 else:
-                    is_core = piece.name in cores.names
-                    limit, refinement = cores.range_of(piece.name) if is_core else (roster.limit, 1)
-                    summed = from_words(words[at : at + size], limit=limit, members=members, refinement=refinement)
+                    is_core = piece.name in cores
+                    limit = roster.core_limit * layer_factor(piece.name) if is_core else roster.limit
+                    summed = from_words(words[at : at + size], limit=limit, members=members)
                     changes[piece.name][:] = summed / (of_cores if is_core else sent)
                 at += size
             for place, limit in enumerate(METERS if segment == 0 else ()):
                 meters[place] = from_words(words[at + place :][:1], limit=limit, members=members)[0]
         offset += count
-    changes = cores.merged(changes)
     cut, train_loss, reporting_weight = map(float, meters)
     loss = train_loss / reporting_weight if reporting_weight > 0.0 else None
     cut /= sum(roster.clipping_weights[name] for name in arrived)
-    lacks_cores = bool(cores.names) and of_cores == inf
+    lacks_cores = bool(cores) and of_cores == inf
     next_bounds = _next_bounds(roster, arrived, factors)
     is_coarse = is_narrow and any(rounding_error(each, members) > 1 for each in _open_weights(roster, arrived).values())
     senders = tuple(map(roster.member, sorted(arrived)))
@@ -221,10 +206,6 @@ def wide_totals(inputs: MaskedInputs, sizes: Sequence[int]) -> dict[int, WideWor
     return {n: unmasking.total(n, sum(sizes[:n]), sizes[n], np.uint64) for n in opened}
 
 
-def _num_wide_words(roster: Roster, spec: AdapterSpec, global_rank: int) -> int:
-    return len(spec.modules) * global_rank**2 if roster.has_wide_cores else 0
-
-
 def _check_opens(roster: Roster, arrived: Collection[str]) -> None:
     if not roster.opens(0, arrived):
         raise InvalidRequest(
@@ -242,7 +223,7 @@ class _Unmasking:
         answers = sorted(inputs.openings.items())[: self._roster.threshold]
         self._answers = {self._roster.places[holder]: opening for holder, opening in answers}
 
-    def total[Word: (np.uint16, np.uint32, np.uint64)](
+    def total[Word: (np.uint16, np.uint64)](
         self, segment: int, offset: int, count: int, word: type[Word]
     ) -> NDArray[Word]:
         """Return the unmasked sum of one segment over its senders. It starts at word `offset` of every vector."""

@@ -74,7 +74,7 @@ class SiteUpdates:
         """See RoundInputs."""
         if not isinstance(self.sites[0].content, HeldUpdate):
             return self
-        tensors = self._tensors_of(module)
+        tensors = (name_of_core(module),)
         return replace(self, sites=[replace(site, content=site.content.only(module, tensors)) for site in self.sites])
 
     def participation(self, levels: tuple[int, ...]) -> Participation:
@@ -91,18 +91,9 @@ class SiteUpdates:
         largest = max(range(len(self.sites)), key=partial(_size_of, module.updates))
         return f"the largest update is {self.sites[largest].client_id}'s"
 
-    def _tensors_of(self, module: str) -> tuple[str, ...]:
-        return (name_of_core(module),)
-
     def _core(self, module: str) -> Array:
-        return _average(self._cores(module), self._core_weights)
-
-    def _cores(self, module: str) -> Iterator[Array]:
-        return self._clipped(name_of_core(module), _NO_CORE)
-
-    @property
-    def _core_weights(self) -> list[float]:
-        return [site.num_examples / site.core_steps for site in self.sites]
+        weights = [site.num_examples / site.core_steps for site in self.sites]
+        return _average(self._clipped(name_of_core(module), _NO_CORE), weights)
 
     def _clipped(self, name: str, previous: Array) -> Iterator[Array]:
         for site in self.sites:

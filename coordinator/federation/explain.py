@@ -71,18 +71,6 @@ def explain_head(state: State) -> str:
     return f"computed from the statistics of {sites} and frozen; {classes}{without}{slowed}{failed}"
 
 
-def explain_bases(state: State) -> str:
-    """Say where the initial adapter's directions come from. Empty unless an exchange for them has ended."""
-    head = state.head
-    if head is None or not state.known_rules.has_data_bases:
-        return ""
-    if head.is_trained:
-        return f"random instead of estimated from the data, because {head.failure}"
-    kind = state.known_rules.exchange_kind
-    sites = f"{kind.one} of 1 site" if len(head.counted) == 1 else f"{kind.many} of {len(head.counted)} sites"
-    return f"estimated from the {sites}" if head.counted else ""
-
-
 def has_paused_for_divergence(state: State) -> bool:
     """Return whether the federation paused itself because training diverged, and nothing has been changed since."""
     latest = state.last_intervention
@@ -137,10 +125,9 @@ def _between_rounds(state: State, now: float) -> str:
 
 def _in_exchange(state: State, opened: OpenRound, now: float) -> str:
     before = f"before round {state.round + 1}"
-    kind = state.known_rules.exchange_kind
     if state.phase is Phase.AGGREGATING:
-        return f"computing the {kind.result} {before}, from the {kind.many} of {len(opened.contributions)} of the sites"
-    doing = f"collecting {kind.uploads}" if opened.step is MaskedStep.WORK else f"summing {kind.uploads} securely"
+        return f"computing the head {before}, from the statistics of {len(opened.contributions)} of the sites"
+    doing = "collecting head statistics" if opened.step is MaskedStep.WORK else "summing head statistics securely"
     left = approximate_duration(max(0.0, opened.deadline_at - now))
     done = f"{opened.tally.done} of {len(opened.assignments)} sites"
     return f"{doing} {before}: {done}, at most {left} more{_waiting_for(state, opened)}"

@@ -8,6 +8,7 @@ from raflora.coordinator.federation.rules import Rules
 from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, State
 
 NO_NAME = ""  # replaces the ID of a withdrawn client in its evaluations
+_SECOND_SUM = "a second secure sum of head statistics would reveal those of the removed site"
 
 
 @dataclass(frozen=True)
@@ -69,7 +70,7 @@ def with_retraining(state: State, retraining: Retraining) -> State:
     head = state.head
     if head is not None and retraining.dropped_head:
         is_secure = state.known_rules.masks_updates
-        failure = state.known_rules.exchange_kind.second_sum * is_secure
+        failure = _SECOND_SUM * is_secure
         head = Head(exchanges=head.exchanges, is_trained=is_secure, failure=failure)
     elif head is not None and retraining.start_digest:  # as if it were late, so that it is computed again
         head = replace(head, after_round=max(1, head.after_round)).back_at(0)
@@ -99,5 +100,8 @@ def _without_assignment(state: State, client_id: str) -> State:
 
 def describe_dropped_head(rules: Rules) -> str:
     """Say what replaces a head, or bases from the data, that held a removed site's data."""
-    kind = rules.exchange_kind
-    return f"{kind.instead}, because {kind.second_sum}" if rules.masks_updates else kind.repeated
+    if rules.has_data_bases:
+        return "the bases start at random"
+    if rules.masks_updates:
+        return f"the head is trained with the adapter, because {_SECOND_SUM}"
+    return "the head is computed again from the other sites' statistics"

@@ -5,8 +5,7 @@ from enum import StrEnum
 from math import ceil
 
 from raflora.common.modes import Protection
-from raflora.common.recipe.versions import FIRST
-from raflora.coordinator.federation.exchange_kinds import BASES, HEAD, ExchangeKind
+from raflora.common.recipe.versions import FOURTH
 from raflora.coordinator.federation.schedule import Training
 
 
@@ -62,8 +61,8 @@ class Planning:
 
     epoch_parts: int
     spaces_evaluations: bool  # `rounds.evaluate_every` is not set
-    min_blocks: int = int(FIRST.min_round_blocks)  # per round, at the largest site
-    overhead_share: float = FIRST.overhead_share
+    min_blocks: int = int(FOURTH.min_round_blocks)  # per round, at the largest site
+    overhead_share: float = FOURTH.overhead_share
     skips_small_sites: bool = False
     min_records: int | None = None  # per round, at all sites together
     few_records: int | None = None  # below it, transitions/sizing.py applies
@@ -95,7 +94,7 @@ class Rules:
     rejoin_seconds: float = 0.0  # how long a round waits after a stall for the previous round's clients
     masks_updates: bool = False  # secure aggregation: a round goes through the steps of `MaskedStep`
     trains_core: bool = False  # every client trains the same core matrices, at the global rank
-    exchanges_statistics: bool = False  # the head, or the bases, are computed from the clients' statistics
+    exchanges_statistics: bool = False  # the head is computed from the clients' statistics
     min_organisations: int = 0  # in a secure sum, and per rank with `caps_rare_ranks`; 0 if no rule counts them
     has_momentum: bool = False  # server momentum: a round also reads the adapter before the latest one
     first_round_seconds: float = 0.0  # how long round 1 waits for invited sites
@@ -107,10 +106,11 @@ class Rules:
     sums_reports: bool = False  # an evaluation also goes through the steps of `MaskedStep`
     epsilon: float | None = None  # proposed by a private federation, in which every task is a noised sum
     head_queries: tuple[str, ...] = ()  # its head takes one exchange for each of these
-    has_data_bases: bool = False  # the one exchange gives the initial adapter's directions, and no head
+    has_data_bases: bool = False  # any `Head` of a stored federation lists the senders of its basis sketches
     timing: Timing | None = None
     planning: Planning | None = None
     scores_answers: bool = False  # see transitions/audits.py
+    is_migrated: bool = False  # the federation began under rules that are gone, and now follows today's
 
     @property
     def max_wait_seconds(self) -> float:
@@ -121,11 +121,6 @@ class Rules:
     def finish_in_seconds(self) -> float:
         """The time for all rounds, or 0 if it is not limited."""
         return self.timing.finish_in_seconds if self.timing else 0.0
-
-    @property
-    def exchange_kind(self) -> ExchangeKind:
-        """What the clients upload in an exchange, and what for."""
-        return BASES if self.has_data_bases else HEAD
 
     @property
     def protection(self) -> Protection:

@@ -18,7 +18,7 @@ from raflora.common.lora.statistics_file import (
     max_count_of,
 )
 from raflora.common.privacy.queries import Query, SumRequest, head_size
-from raflora.common.recipe.versions import FIRST, Recipe
+from raflora.common.recipe.versions import FOURTH, Recipe
 from raflora.common.secure_aggregation.wide_sum import STEP, from_wide_words
 from raflora.common.tasks import Target, task_spec
 from raflora.coordinator.aggregation.closed_form_head import skew_factor, with_closed_form_head
@@ -86,7 +86,7 @@ def publication(
     total: HeadStatistics,
     new_impurities: float,
     digests: tuple[str, str],
-    recipe: Recipe = FIRST,
+    recipe: Recipe = FOURTH,
 ) -> PublishHead:
     """Return the request that publishes a head. `digests` are those of the adapter and of the running sum."""
     impurities = command.site_impurities + new_impurities

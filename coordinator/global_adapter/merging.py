@@ -53,7 +53,7 @@ from raflora.coordinator.global_adapter.module_jobs import (
 )
 from raflora.coordinator.global_adapter.server_momentum import stored_momentum
 from raflora.coordinator.manifest import Manifest, transfers_changes
-from raflora.coordinator.moments_and_sketches.moment_warnings import with_missing_moments
+from raflora.coordinator.migrate import current_report
 from raflora.coordinator.round_phases import PhaseTimer
 from raflora.coordinator.secure_aggregation.merging import masked_merge
 from raflora.coordinator.stores.blobs import FileBlobs
@@ -98,7 +98,7 @@ def report_from_json(text: str) -> tuple[RoundReport, float]:
     """Parse a round's report and its aggregation time. Raises CorruptStore for fields unknown to this version."""
     content = json.loads(text)
     try:
-        return RoundReport.from_json(content["report"]), float(content["aggregation_seconds"])
+        return RoundReport.from_json(current_report(content["report"])), float(content["aggregation_seconds"])
     except TypeError as error:
         raise CorruptStore(f"round report: {error}; a newer version wrote it, so run that version") from None
 
@@ -174,12 +174,13 @@ def merge(
                     replica = base.after(Patch(base.digest, patch), following, aggregated.change_bounds)
     except np.linalg.LinAlgError as error:
         raise NotFinite(f"round {command.number}: the singular values did not converge: {error}") from error
-    report = with_missing_moments(aggregated.report, command, manifest, blobs)
     seconds = time.perf_counter() - started
     change = None
     if command.measures_change:
         change = relative_change(blobs.open(command.previous_digest), aggregated.adapter, manifest)
-    merged = MergedRound(aggregated.adapter, digest, report, seconds, train_loss, change, replica, timer.seconds)
+    merged = MergedRound(
+        aggregated.adapter, digest, aggregated.report, seconds, train_loss, change, replica, timer.seconds
+    )
     _log_round(command, merged, modules, timer)
     return merged
 
@@ -237,7 +238,6 @@ def _job_of(command: Aggregate, manifest: Manifest, levels: tuple[int, ...], blo
                 num_examples=counted.weight,
                 steps=manifest.steps(counted.examples, command.training, c.update.partial),
                 core_steps=manifest.core_steps(counted.examples, command.training),
-                has_moments=manifest.has_moments(c.rank, c.update.size_bytes),
             )
             for c, counted in zip(command.inputs, weights, strict=True)
         ),

@@ -29,7 +29,6 @@ from raflora.coordinator.global_adapter.slices import published_form, read_globa
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
-from raflora.coordinator.moments_and_sketches.data_bases import compute_bases
 from raflora.coordinator.secure_aggregation.report_sum import sum_reports
 from raflora.coordinator.watching.participation import record_with_passes
 
@@ -213,9 +212,8 @@ class Publisher:
         engine = self._context.engine
         if command not in pending(engine.state):  # aborted while waiting for storage
             return
-        compute = compute_bases if context.known_manifest.adapter.has_data_bases else compute_head
         try:
-            head = await context.on_disk(compute, command, context.known_manifest, context.blobs)
+            head = await context.on_disk(compute_head, command, context.known_manifest, context.blobs)
         except (RafloraError, OSError, MemoryError) as error:
             _raise_if_of_storage(error)
             if command in pending(engine.state):

@@ -28,7 +28,7 @@ from raflora.coordinator.federation.state import Client, check_lease_holds
 from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.incoming.inspectors import InspectionLimits, Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger
-from raflora.coordinator.incoming.updates import ExpectedUpdates, expected_statistics, expected_updates
+from raflora.coordinator.incoming.updates import ExpectedUpdates, StatisticsUploads, expected_updates
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.settings_rules import counts_facts
 from raflora.coordinator.stores.object_store.delivery import Delivery
@@ -72,7 +72,7 @@ class Intake:
         self._counts_facts = counts_facts(context.config)
         self.ledger = UploadLedger(limits, organisation_of, context.engine.state, context.engine.now)
         self._inspectors = Inspectors(InspectionLimits(limits.inspection_seconds, limits.inspection_memory_bytes))
-        self._statistics = expected_statistics(context, self._inspectors)
+        self._statistics = StatisticsUploads(context)
         self._updates = expected_updates(context, self.ledger, self._inspectors)
         self._context = context
         self._engine = context.engine
@@ -298,8 +298,7 @@ class Intake:
         reach("update.recorded")
         if outcome is Outcome.ACCEPTED:
             if kind_of_upload(request.number) is Kind.STATISTICS:
-                uploads = self._engine.state.known_rules.exchange_kind.uploads
-                log.info(f"{uploads} accepted", client=client_id, digest=digest[:12])
+                log.info("head statistics accepted", client=client_id, digest=digest[:12])
             else:
                 log.info("update accepted", client=client_id, round=request.number, digest=digest[:12])
             self.ledger.forget(client_id)

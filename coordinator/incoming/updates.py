@@ -9,7 +9,7 @@ from raflora.common.lora.statistics_file import StatisticsLayout, check_statisti
 from raflora.common.modes import TrainedParts
 from raflora.common.privacy.queries import Query, head_size
 from raflora.common.secure_aggregation.roster import MaskedStep, Roster
-from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes
+from raflora.common.secure_aggregation.vectors import vector_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.coordinator.federation.requests import SubmitUpdate
 from raflora.coordinator.federation.rounds import Assignment
@@ -19,7 +19,6 @@ from raflora.coordinator.incoming.inspectors import Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger, partition_bounds
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import transfers_changes
-from raflora.coordinator.moments_and_sketches.sketch_uploads import SketchUploads
 from raflora.coordinator.secure_aggregation.roster import roster_of
 
 
@@ -40,11 +39,6 @@ def expected_updates(context: CoordinatorContext, ledger: UploadLedger, inspecto
     return (ChangeUploads if transfers_changes(context.config) else UnmaskedUpdates)(context, ledger, inspectors)
 
 
-def expected_statistics(context: CoordinatorContext, inspectors: Inspectors) -> ExpectedUpdates:
-    """Return the checks for the uploads of an exchange of statistics."""
-    return SketchUploads(context, inspectors) if context.config.adapter.has_data_bases else StatisticsUploads(context)
-
-
 class MaskedUpdates:
     """ExpectedUpdates for secure aggregation, where any bytes of the right length may be a masked update."""
 
@@ -57,18 +51,16 @@ class MaskedUpdates:
         """See ExpectedUpdates."""
         manifest = self._context.known_manifest
         is_narrow = transfers_changes(manifest) and size_bytes == self._narrow_bytes(assignment)
-        if not (is_narrow or manifest.has_moments(assignment.rank, size_bytes)):
+        if not is_narrow:
             _check_masked_size(assignment, size_bytes, manifest.update_bytes(assignment.rank))
 
     async def inspect(self, path: Path, _: SubmitUpdate, assignment: Assignment) -> int:
-        """See ExpectedUpdates. The roster decides whether a sum's vectors hold input moments, and their words."""
+        """See ExpectedUpdates. The roster decides whether a sum's vectors have narrow words."""
         manifest = self._context.known_manifest
-        roster = await self._roster() if manifest.adapter.merges_by_moments or transfers_changes(manifest) else None
-        expected = manifest.update_bytes(assignment.rank, has_moments=bool(roster and roster.sums_moments))
+        roster = await self._roster() if transfers_changes(manifest) else None
+        expected = manifest.update_bytes(assignment.rank)
         if roster and roster.change_bounds:
             expected = self._narrow_bytes(assignment)
-        if roster and roster.has_wide_cores:
-            expected += wide_core_bytes(manifest.spec, manifest.adapter.global_rank)
         _check_masked_size(assignment, (await asyncio.to_thread(path.stat)).st_size, expected)
         return expected
 
@@ -101,7 +93,7 @@ class UnmaskedUpdates:
         manifest = self._context.known_manifest
         rank = assignment.rank
         expected = manifest.update_bytes(rank)
-        if size_bytes == expected or manifest.has_moments(rank, size_bytes):
+        if size_bytes == expected:
             return
         announced = f"client {assignment.client_id!r}: an update of {size_bytes} bytes was announced"
         if manifest.trained_parts is TrainedParts.CORE:
@@ -124,10 +116,9 @@ class UnmaskedUpdates:
         """See ExpectedUpdates."""
         manifest = self._context.known_manifest
         keeps_lora_A = manifest.freezes_lora_A and assignment.slice_digest
-        has_moments = manifest.has_moments(assignment.rank, (await asyncio.to_thread(path.stat)).st_size)
         inspection = Inspection(
             path=path,
-            layout=manifest.update_layout(assignment.rank, has_moments=has_moments),
+            layout=manifest.update_layout(assignment.rank),
             whose=f"client {request.client_id!r}, round {request.number}",
             handed_out=await self._context.path_of(assignment.slice_digest) if keeps_lora_A else None,
             bounds=self._bounds(assignment.rank),

@@ -59,7 +59,6 @@ class MaskedTask:
     min_organisations: int
     relayed_messages: tuple[RelayedMessage, ...] = ()  # one per member, once the roster is fixed
     offers_confirmation: bool = False  # the client is to promise the consistency round with its keys
-    offers_wide_cores: bool = False  # the client is to say with its keys that it knows them
 
 
 class MaskedRounds:
@@ -101,11 +100,7 @@ class MaskedRounds:
             return None
         task = MaskedTask(opened.step, manifest.aggregation.min_organisations)
         if opened.step is MaskedStep.WORK:
-            return replace(
-                task,
-                offers_confirmation=_has_shared_noise(state, opened),
-                offers_wide_cores=manifest.aggregation.wide_cores,
-            )
+            return replace(task, offers_confirmation=_has_shared_noise(state, opened))
         cache = self._cache_for(opened)
         relayed_messages = await asyncio.to_thread(cache.relayed_messages, client_id, opened)  # also loads the roster
         if isinstance(cache.roster, ReportRoster) and not cache.roster.parts:

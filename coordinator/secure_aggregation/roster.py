@@ -6,8 +6,8 @@ from raflora.common.secure_aggregation.messages import Offer, Shares, check_mark
 from raflora.common.secure_aggregation.report_roster import report_attempt, report_roster
 from raflora.common.secure_aggregation.roster import Attempt, Roster
 from raflora.common.secure_aggregation.signatures import signer_of
-from raflora.common.secure_aggregation.training_roster import exchange_roster, training_roster, with_narrow_words
-from raflora.common.secure_aggregation.wide_sum import statistics_attempt
+from raflora.common.secure_aggregation.training_roster import training_roster, with_narrow_words
+from raflora.common.secure_aggregation.wide_sum import statistics_attempt, statistics_roster
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.manifest import Manifest
@@ -29,9 +29,7 @@ def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore, head: Hea
     if opened.kind is Kind.EVALUATE:
         return report_roster(attempt, members, plans, manifest.aggregation.min_organisations)
     if opened.kind is Kind.STATISTICS or manifest.protection is Protection.PRIVATE:
-        gives_bases = opened.kind is Kind.STATISTICS and manifest.adapter.has_data_bases
-        bases_rank = manifest.adapter.global_rank if gives_bases else 0
-        return exchange_roster(attempt, members, manifest.aggregation.min_organisations, bases_rank)
+        return statistics_roster(attempt, members, manifest.aggregation.min_organisations)
     plan = _plan_of(manifest, opened, head)
     has_cores = manifest.trained_parts is TrainedParts.FACTORS_AND_CORE
     roster = training_roster(attempt, members, plan, manifest.aggregation.min_organisations, has_cores=has_cores)

@@ -114,10 +114,10 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
     async def SetTraining(self, request: pb.SetTrainingRequest, context: Context) -> pb.SetTrainingResponse:
         """Change training settings from the next round on."""
         service = self._service
-        manifest = service.context.known_manifest
+        _ = service.context.known_manifest  # raises before the federation is initialized
         command = change_request(service.config, service.engine.state, dict(request.settings))
         transition = await service.engine.submit(command)
-        warning = change_warning(manifest, transition, command)
+        warning = change_warning(transition, command)
         return pb.SetTrainingResponse(**self._after_change(transition), warning=warning)
 
     @_recorded

@@ -21,8 +21,9 @@ def check_handshake(request: pb.HandshakeRequest, config: CoordinatorConfig) -> 
     """Refuse a worker before it downloads and loads a model. Return the newest protocol that both sides support."""
     protocol = _common_protocol(request.protocol_min, request.protocol_max, request.software_version)
     if uses_adapter_muon(config) and not request.has_adapter_muon:
-        refusal = _cannot(request.software_version, "train by this federation's recipe 5 (training.optimizer)")
-        raise ProtocolTooOld(f"{refusal}, or ask the operator for a federation from `raflora init --recipe 4`")
+        raise ProtocolTooOld(
+            _cannot(request.software_version, "train by this federation's recipe 5 (training.optimizer)")
+        )
     check_release(request.software_version)
     return protocol
 

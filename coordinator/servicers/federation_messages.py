@@ -52,7 +52,6 @@ def message_of(task: MaskedTask) -> pb.MaskedTask:
         step=f"MASKED_STEP_{task.step.name}",
         min_organisations=task.min_organisations,
         offers_confirmation=task.offers_confirmation,
-        offers_wide_cores=task.offers_wide_cores,
         members=map(vars, task.relayed_messages),
     )
 

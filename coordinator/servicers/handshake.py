@@ -75,8 +75,7 @@ def handshake_response(
 
 def wanted_sums(config: CoordinatorConfig) -> list[str]:
     """Return the names of the quantities that this federation adds up, except those with a field of their own."""
-    by_settings = config.adapter.asked_quantities
-    by_settings |= dict.fromkeys((ANSWER_SUMS, CHRF_SUMS, LOSS_SPREAD), scores_answers(config))
+    by_settings = dict.fromkeys((ANSWER_SUMS, CHRF_SUMS, LOSS_SPREAD), scores_answers(config))
     by_settings |= dict.fromkeys((KNOWN_FACTS, RIGHT_REPLIES, UNLEARNED), counts_facts(config))
     possible = quantities_of(config.model.task, config.aggregation.protection)
     return [one.name for one in possible if by_settings.get(one, one.size)]

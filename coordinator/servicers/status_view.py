@@ -9,7 +9,7 @@ from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.version import is_older, software_version
 from raflora.coordinator.aggregation.clipping import Clipped
 from raflora.coordinator.config import AggregationConfig
-from raflora.coordinator.federation.explain import explain_bases, explain_head
+from raflora.coordinator.federation.explain import explain_head
 from raflora.coordinator.federation.gains import gains_of
 from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.provenance import site_claims
@@ -108,7 +108,6 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         max_change=config.aggregation.max_change or 0.0,
         privacy=_privacy_sentence(state, config.aggregation, service.security.organisation_of),
         head=explain_head(state),
-        bases=explain_bases(state),
         reports=metrics_reports(state, config),
         sent_by_sites=sent_by_sites(config),
         exchanges_statistics=state.exchange is not None,

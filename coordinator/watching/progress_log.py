@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence, Set
 
 import structlog
 
-from raflora.coordinator.federation.explain import explain_bases, explain_head
+from raflora.coordinator.federation.explain import explain_head
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import Kind, RoundRecord
 from raflora.coordinator.federation.scores import scores_of, sites_in_score
@@ -104,20 +104,17 @@ def _log_clients(before: State, state: State) -> None:
 def _log_head(before: State, state: State) -> None:
     head = state.head
     was = before.head or Head()
-    if head is None or head is was:
+    if head is None or head is was or state.known_rules.has_data_bases:
         return
     if head.statistics_digest != was.statistics_digest and not state.head_query:
         log.info("head computed", sites=len(head.counted), classes_without_records=head.missing_classes)
-    if state.known_rules.has_data_bases:
-        if head.ended_at != was.ended_at and (words := explain_bases(state)):
-            (log.warning if head.is_trained else log.info)(f"the bases are {words}")
-    elif head.is_trained and not was.is_trained:
+    if head.is_trained and not was.is_trained:
         log.warning("no closed-form head", why=f"the head is {explain_head(state)}")
     elif head.failure and head.ended_at != was.ended_at:
         log.warning("exchange of head statistics failed; training goes on", why=head.failure)
     if state.exchange is not None and head.exchanges != was.exchanges:
         asked = [assignment.client_id for assignment in state.exchange.assignments]
-        log.info(f"collecting {state.known_rules.exchange_kind.uploads}", before_round=state.round + 1, clients=asked)
+        log.info("collecting head statistics", before_round=state.round + 1, clients=asked)
 
 
 def _log_rounds(before: State, state: State) -> None:

@@ -216,8 +216,8 @@ def _protection(state: State, config: CoordinatorConfig, tests: dict[Audit, leak
             "The coordinator sees each site's updates and statistics. Without noise, they can reveal training records."
         )
     details = [seen, *budget.details, *_leakage_sentences(state, config, tests, number)]
-    if state.rules and state.rules.exchange_kind.exposure and state.statistics_in(0):
-        details.append(state.rules.exchange_kind.exposure)
+    if state.rules and state.rules.has_data_bases and state.statistics_in(0):
+        details.append("The basis sketches showed the coordinator most words of up to 256 records per site.")
     if state.rules and state.rules.is_warm:
         details.append("None of this covers the training data of the warm start.")
     if held := _num_withdrawn_in_adapter(state):

@@ -27,8 +27,6 @@ from raflora.coordinator.federation.scores import reason_not_counted, rules_in_f
 from raflora.coordinator.federation.state import Client, Phase, State
 from raflora.coordinator.federation.step import Transition
 from raflora.coordinator.global_adapter.merging import report_from_json, train_loss_of
-from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.moments_and_sketches.moment_warnings import missing_moment_warnings, overlap_warning
 from raflora.coordinator.watching.participation_words import round_warnings
 from raflora.coordinator.watching.private_quality import chance_shortfall
 
@@ -143,17 +141,11 @@ def training_warnings(history: Sequence[RoundRecord], options: MethodOptions) ->
         *_lone_owner(history, options),
         *_clipped(history),
         *_no_cores(history[-1]),
-        *(HealthWarning(*each) for each in missing_moment_warnings(history[-1], _report(history[-1]))),
         *_coarse_sum(history),
     )
 
 
-def change_warning(manifest: Manifest, transition: Transition, request: ChangeTraining) -> str:
-    """Return what an accepted change of the settings means for the sites' privacy, or an empty string."""
-    return ". ".join(filter(None, (_budget_warning(transition, request), overlap_warning(manifest, transition.state))))
-
-
-def _budget_warning(transition: Transition, request: ChangeTraining) -> str:
+def change_warning(transition: Transition, request: ChangeTraining) -> str:
     """Return what an accepted change means for the sites with a privacy budget, or "" if it does not concern them."""
     private = sum(client.profile.privacy is not None for client in transition.state.enrolled_to_train)
     changes_steps = request.num_rounds or request.passes or request.settings.keys() & set(STEP_SETTINGS)

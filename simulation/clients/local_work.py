@@ -6,7 +6,7 @@ module does not import torch.
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, Protocol, runtime_checkable
+from typing import Literal, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -42,7 +42,6 @@ class LocalTask:
     decays: bool = False  # the learning rate decays to zero within the task, as in local fine-tuning
     drift: Drift = field(default_factory=dict)  # for the core matrices, if the client trained in the round before
     checkpoint_steps: tuple[int, ...] = ()  # the steps after which a copy of the adapter is kept
-    slice_training: Callable[..., Any] | None = None  # runs in place of the worker's `train_slice`
     blocks: RoundBlocks | None = None  # of a client that continues where it stopped
     momentum: bytes = b""  # that of the client's update in the round before
     uses_flashcards: bool = False  # as in a federation that counts facts
@@ -143,14 +142,6 @@ class StatisticsWork(LocalWork, Protocol):
 
     def collect(self, task: StatisticsTask) -> HeadStatistics:
         """Return the client's head statistics."""
-
-
-@runtime_checkable
-class ModelWork(LocalWork, Protocol):
-    """A LocalWork with the built-in training, whose model other code can use."""
-
-    def apply[Result](self, function: Callable[[Any], Result], /) -> Result:
-        """Return `function(work)` of the TorchWork that holds the model, which may be in another process."""
 
 
 @runtime_checkable

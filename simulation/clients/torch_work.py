@@ -119,8 +119,7 @@ class TorchWork:
             flashcards=deck,
             momentum=kept,
         )
-        trains = task.slice_training or train_slice
-        update, outcome = trains(self.model, own, _training_of(task), report=keep, options=options)
+        update, outcome = train_slice(self.model, own, _training_of(task), report=keep, options=options)
         train_loss = outcome.metrics["train_loss"]
         if not self._has_trained:
             self._has_trained = True
@@ -153,10 +152,6 @@ class TorchWork:
             min_records=task.min_records,
             report=_ignore_progress,
         )
-
-    def apply[Result](self, function: Callable[[TorchWork], Result], /) -> Result:
-        """See ModelWork."""
-        return function(self)
 
     def clipped_sum(self, task: SumTask) -> Numbers:
         """See SumWork."""

@@ -17,7 +17,7 @@ from raflora.coordinator.federation.step import step
 from raflora.coordinator.federation.transitions.due import next_deadline
 from raflora.coordinator.manifest import Manifest, transfers_changes
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
-from raflora.simulation.clients.local_work import BaseChange, LocalWork, ModelWork, StatisticsWork
+from raflora.simulation.clients.local_work import BaseChange, LocalWork, StatisticsWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.base_change import base_content
 from raflora.simulation.engine.drift import Drifts, Momenta, drifts_content, momenta_content
@@ -48,15 +48,8 @@ class Setup:
         return self.privacy is not None and bool(self.privacy.epsilon)
 
     @property
-    def describes_inputs(self) -> bool:
-        """Whether the clients can tell of their layers' inputs. As in the service, scripts and DP-SGD sites do not."""
-        return self.has_builtin_training and isinstance(self.work, ModelWork) and not self.is_private
-
-    @property
     def sends_statistics(self) -> bool:
         """Whether the clients take part in the exchange before round 1, which scripts and DP-SGD sites do not."""
-        if self.manifest.adapter.has_data_bases:
-            return self.describes_inputs
         can_collect = self.has_builtin_training and isinstance(self.work, StatisticsWork)
         uses_dp_sgd = self.is_private and self.manifest.protection is not Protection.PRIVATE
         return self.manifest.closed_form_layer is not None and can_collect and not uses_dp_sgd

@@ -21,7 +21,6 @@ from raflora.common.lora.adapter import Adapter, Factors, effective, seeded_gene
 from raflora.common.lora.codec import check_numbers, decode, digest_of, encode
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection
-from raflora.common.moments_and_sketches.moments import split_moments
 from raflora.common.recipe.cursor import Cursor, round_blocks
 from raflora.common.recipe.update_weight import update_weight
 from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
@@ -67,7 +66,6 @@ from raflora.simulation.engine.driver import (
     failure_reason,
 )
 from raflora.simulation.engine.exchanges import evaluate_published, exchange_statistics
-from raflora.simulation.engine.moments_and_sketches import exchange_sketches, sends_moments, train_with_moments
 from raflora.simulation.engine.secure_sum import Trained, claim_of, noised_sum, secure_sum, share_of_whole, trained_of
 from raflora.simulation.engine.traffic import upload_bytes
 from raflora.simulation.engine.transfers import RoundTransfers
@@ -126,7 +124,7 @@ class _RoundDriver(Driver):
         elif manifest.protection is Protection.PRIVATE:
             self._add_noised_sums(opened, callbacks)
         elif opened.kind is Kind.STATISTICS:
-            (exchange_sketches if manifest.adapter.has_data_bases else exchange_statistics)(self, opened, callbacks)
+            exchange_statistics(self, opened, callbacks)
         else:
             updates, shrunk = self._train(opened, callbacks)
             self._wait_for_the_end(opened)
@@ -196,7 +194,7 @@ class _RoundDriver(Driver):
             except DIVERGENCES as error:
                 self.ask(Fail(assignment.client_id, token, failure_reason(error)))
                 continue
-            layout = setup.manifest.update_layout(rank, has_moments=sends_moments(setup))
+            layout = setup.manifest.update_layout(rank)
             self._upload_bytes += upload_bytes(setup.manifest, layout, is_narrow=is_narrow)
             if rank < assignment.rank:
                 shrunk[assignment.client_id] = rank
@@ -241,7 +239,6 @@ class _RoundDriver(Driver):
                 privacy=privacy_of(setup.privacy, plan, client.num_examples, opened.num_rounds),
                 drift=self.checkpoint.drifts.get(client_id, {}),
                 momentum=b"" if is_repeated_sum else self.checkpoint.momenta.get(client_id, b""),
-                slice_training=train_with_moments if sends_moments(setup) else None,
                 uses_flashcards=counts_facts(manifest),
                 blocks=round_blocks(cursor, plan, client.num_examples) if continues else None,
             )
@@ -264,8 +261,7 @@ class _RoundDriver(Driver):
     ) -> EffectiveUpdate:
         manifest = self.setup.manifest
         (token, slice_digest) = lease
-        has_moments = sends_moments(self.setup)
-        layout = manifest.update_layout(trained.adapter.rank, has_moments=has_moments)
+        layout = manifest.update_layout(trained.adapter.rank)
         client_id = task.client.client_id
         content = encode(trained.adapter, manifest.adapter.wire_dtype)
         check_numbers(content, layout, client_id)
@@ -284,16 +280,15 @@ class _RoundDriver(Driver):
         )
         self.ask(SubmitUpdate(client_id, token, opened.number, opened.attempt, slice_digest, update))
         if manifest.protection.is_masked:
-            own = trained_of(manifest, task, received, layout)
-            self._trained[client_id] = replace(own, member=replace(own.member, has_moments=has_moments))
+            self._trained[client_id] = trained_of(manifest, task, received, layout)
         if task.blocks is not None:
             self._positions[client_id] = task.blocks.end
         scaling = task.scaling
         counted = update_weight(task.plan, examples, rounds_covered(self.checkpoint.state, opened.training, client_id))
         steps = manifest.steps(counted.examples, opened.training)
         core_steps = manifest.core_steps(counted.examples, opened.training)
-        adapter, moments = split_moments(effective(received, scaling=scaling))
-        return EffectiveUpdate(client_id, adapter, counted.weight, steps, scaling, core_steps, moments, change)
+        adapter = effective(received, scaling=scaling)
+        return EffectiveUpdate(client_id, adapter, counted.weight, steps, scaling, core_steps, change)
 
     # ------------------------------------------------------------ the coordinator's part
 

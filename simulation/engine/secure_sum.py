@@ -7,7 +7,7 @@ from math import sqrt
 
 import numpy as np
 
-from raflora.common.lora.adapter import Adapter, AdapterSpec
+from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import Layout
 from raflora.common.lora.head_statistics import Numbers
 from raflora.common.lora.training_plan import TrainingPlan
@@ -18,7 +18,7 @@ from raflora.common.recipe.adapter_steps import unclipped_change
 from raflora.common.recipe.step_size import muon_reach
 from raflora.common.recipe.update_weight import update_weight
 from raflora.common.secure_aggregation.quantization import Words, usual_change
-from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
+from raflora.common.secure_aggregation.roster import Attempt, Member
 from raflora.common.secure_aggregation.training_roster import steps_in, training_roster, with_narrow_words
 from raflora.common.system.threads import single_threaded_blas
 from raflora.coordinator.aggregation.secure_aggregation import MaskedSum, dequantized
@@ -52,8 +52,17 @@ def secure_sum(
     roster = training_roster(
         attempt, members, plan, fewest, has_cores=manifest.trained_parts is TrainedParts.FACTORS_AND_CORE
     )
-    kept = {client_id: each.kept for client_id, each in trained.items()}
-    return sum_words(with_narrow_words(roster, change_bounds), kept, manifest.update_spec, manifest.adapter.global_rank)
+    roster = with_narrow_words(roster, change_bounds)
+    sums: dict[int, Words] = {}
+    for client_id, own in trained.items():
+        segments: dict[int, list[Words]] = {}
+        with single_threaded_blas():
+            for segment, _, words in QuantizedUpdate(own.kept, roster, client_id).pieces():
+                segments.setdefault(segment, []).append(words)
+        for segment, pieces in segments.items():
+            sums[segment] = sums.get(segment, 0) + np.concatenate(pieces)
+    rank = manifest.adapter.global_rank
+    return dequantized(roster, trained, lambda segment, *_: sums[segment], manifest.update_spec, rank)
 
 
 def claim_of(section: PrivacySection | None, num_examples: int) -> PrivacyClaim | None:
@@ -92,20 +101,6 @@ def noised_sum(values: Mapping[str, Numbers], state: State, share: float, seed: 
     return Unmasked(sum(noised, start=np.zeros(())), total_variance(members), tuple(members))
 
 
-def sum_words(roster: Roster, kept: Mapping[str, KeptTraining], spec: AdapterSpec, global_rank: int) -> MaskedSum:
-    """Quantize what each client has kept, add up the words, and return the dequantized sum."""
-    sums: dict[int, list[Words]] = {}  # by piece, because their words differ in width
-    for client_id, own in kept.items():
-        segments: dict[int, list[Words]] = {}
-        with single_threaded_blas():
-            for segment, _, words in QuantizedUpdate(own, roster, client_id).pieces():
-                segments.setdefault(segment, []).append(words)
-        for segment, pieces in segments.items():
-            sums[segment] = list(map(np.add, sums[segment], pieces, strict=True)) if segment in sums else pieces
-    totals = {segment: np.concatenate([words.view(np.uint16) for words in pieces]) for segment, pieces in sums.items()}
-    return dequantized(roster, kept, lambda segment, *_: totals[segment], spec, global_rank)
-
-
 def trained_of(manifest: Manifest, task: LocalTask, update: Adapter, layout: Layout) -> Trained:
     """Return a client's part in a secure sum. `update` is as the client stores it, in this layout."""
     name = task.client.client_id
@@ -124,7 +119,7 @@ def trained_of(manifest: Manifest, task: LocalTask, update: Adapter, layout: Lay
         muon_reach=muon_reach(task.plan, steps),
         unclipped_change=unclipped_change(task.plan, steps, len(manifest.spec.modules)),
     )
-    return Trained(task.plan, replace(member, knows_wide_cores=manifest.aggregation.wide_cores), kept)
+    return Trained(task.plan, member, kept)
 
 
 @lru_cache(maxsize=4096)

@@ -160,10 +160,9 @@ class PooledWork:
 
     def collect(self, task: StatisticsTask) -> Any:
         """See StatisticsWork."""
-        return self.apply(methodcaller("collect", task))
+        return self._apply(methodcaller("collect", task))
 
-    def apply(self, function: Callable[[Any], Any], /) -> Any:
-        """See ModelWork."""
+    def _apply(self, function: Callable[[Any], Any], /) -> Any:
         return self._submit(CallWork(function)).result()
 
     def run[Given, Result](self, function: Callable[[Given], Result], each: Sequence[Given], /) -> Iterable[Result]:
@@ -180,11 +179,11 @@ class PooledWork:
 
     def evaluate(self, *given: Any, scaling: float, remainder: Remainder = NO_REMAINDER) -> Any:
         """See LocalWork."""
-        return self.apply(methodcaller("evaluate", *given, scaling=scaling, remainder=dict(remainder)))
+        return self._apply(methodcaller("evaluate", *given, scaling=scaling, remainder=dict(remainder)))
 
     def judge(self, *given: Any, scaling: float, remainder: Remainder = NO_REMAINDER) -> Any:
         """See LocalWork."""
-        return self.apply(methodcaller("judge", *given, scaling=scaling, remainder=dict(remainder)))
+        return self._apply(methodcaller("judge", *given, scaling=scaling, remainder=dict(remainder)))
 
     def put_base(self, change: BaseChange) -> None:
         """Set the base model change, which each trainer receives with its next request."""

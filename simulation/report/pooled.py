@@ -17,14 +17,13 @@ from raflora.simulation.schedule import BEST, FINISHED, SAME
 
 POOLED = "pooled"
 DEFAULT = "default"
-EARLIER = "init-0.3.0"  # the preset that the default is measured against
 FLEXLORA = "FlexLoRA"
 LOCAL = "local-only"
 LOWER_RATE = "default, lower rate"
 HIGHER_RATE = "default, higher rate"
-ROLES = (POOLED, DEFAULT, EARLIER, FLEXLORA, LOCAL, LOWER_RATE, HIGHER_RATE)
+ROLES = (POOLED, DEFAULT, FLEXLORA, LOCAL, LOWER_RATE, HIGHER_RATE)
 LOSS = "loss"
-_PLOTTED = (DEFAULT, FLEXLORA, EARLIER, POOLED, LOCAL)
+_PLOTTED = (DEFAULT, FLEXLORA, POOLED, LOCAL)
 
 
 @dataclass(frozen=True)
@@ -51,15 +50,6 @@ class Gap:
         if not {DEFAULT, POOLED} <= self.scores.keys() or not self.scores[POOLED].final.mean:
             return math.nan
         return self.scores[DEFAULT].final.mean / self.scores[POOLED].final.mean
-
-    @property
-    def rounds_to_earlier(self) -> int | None:
-        """The first evaluated round in which the default reaches the final score of the EARLIER preset, if it does."""
-        if not {DEFAULT, EARLIER} <= self.scores.keys():
-            return None
-        sign = -1 if self.metric == LOSS else 1
-        goal = self.scores[EARLIER].final.mean
-        return min((n for n, score in self.scores[DEFAULT].curve.items() if sign * (score - goal) >= 0), default=None)
 
 
 def gaps_of(experiment: ExperimentConfig, results: Results) -> tuple[Gap, ...]:
@@ -104,7 +94,7 @@ def _role_of(experiment: ExperimentConfig, arm: Arm) -> str:
     if arm.pooled or arm.alone:
         return POOLED if arm.pooled else LOCAL
     if arm.preset != "init":
-        return EARLIER if arm.preset == EARLIER else FLEXLORA if arm.method == "flexlora" and not arm.preset else ""
+        return FLEXLORA if arm.method == "flexlora" and not arm.preset else ""
     rate = experiment.for_arm(arm).training.learning_rate
     usual = experiment.for_arm(Arm(name=arm.name, preset="init")).training.learning_rate
     return DEFAULT if rate == usual else LOWER_RATE if rate < usual else HIGHER_RATE

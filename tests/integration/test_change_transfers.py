@@ -249,7 +249,7 @@ async def test_a_worker_without_the_recipe_is_refused_before_it_loads_the_model(
     request = federation_pb2.HandshakeRequest(protocol_min=1, protocol_max=1, software_version="0.6.0")
     async with federation(tmp_path) as site, grpc.aio.insecure_channel(site.client.rpc.address) as channel:
         assert (await site.client.rpc.handshake()).uses_adapter_muon
-        with pytest.raises(grpc.aio.AioRpcError, match=r"0\.6\.0.*upgrade the worker.*init --recipe 4"):
+        with pytest.raises(grpc.aio.AioRpcError, match=r"0\.6\.0.*upgrade the worker"):
             await federation_pb2_grpc.FederationServiceStub(channel).Handshake(request, timeout=30)
 
 

@@ -448,8 +448,8 @@ def test_memory_is_estimated_for_at_least_the_mean_length(options, tokens, tmp_p
     assert f"examples of {tokens} tokens" in " ".join(capsys.readouterr().out.split())
 
 
-@pytest.mark.parametrize("options", [("--recipe", "4"), ("--passes", "1")])
-def test_a_plan_with_the_options_of_init_equals_that_of_its_settings(options, tmp_path, capsys):
+def test_a_plan_with_the_options_of_init_equals_that_of_its_settings(tmp_path, capsys):
+    options = "--passes", "1"
     config = {"model_type": "llama", "hidden_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
     (tmp_path / "config.json").write_text(json.dumps(config))
     model = "--model", str(tmp_path), "--task", "causal-lm"

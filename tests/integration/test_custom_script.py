@@ -54,11 +54,11 @@ def departures(folder: Path, site: str) -> list[dict[str, Any]]:
     return [json.loads(line) for line in (folder / site / "egress.jsonl").read_text().splitlines()]
 
 
-WITH_MOMENTS = {"adapter__core_merge": "moments", "adapter__bases": "data", "training__core_optimizer": "muon"}
+WITH_MUON = {"training__core_optimizer": "muon"}
 
 
 @pytest.mark.parametrize(
-    "cores", [{}, {"adapter__core": True}, {"adapter__core": True, **WITH_MOMENTS}], ids=["none", "mean", "moments"]
+    "cores", [{}, {"adapter__core": True}, {"adapter__core": True, **WITH_MUON}], ids=["none", "mean", "muon"]
 )
 async def test_custom_loops_of_two_ranks_train_one_model(tmp_path: Path, cores: dict[str, Any]) -> None:
     """The sites download the full adapter and evaluate it with their own functions."""

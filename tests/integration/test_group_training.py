@@ -95,17 +95,16 @@ async def test_a_group_takes_part_in_a_federation_as_one_client(method, shard_ba
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("shard_base", [False, True])
-@pytest.mark.parametrize("preset", ["init-recipe-4", "init"])
-async def test_a_group_takes_the_steps_of_one_process(preset, shard_base, tmp_path: Path) -> None:
+@pytest.mark.parametrize("optimizer", ["adamw", "muon"])
+async def test_a_group_takes_the_steps_of_one_process(optimizer, shard_base, tmp_path: Path) -> None:
     async def energy_with(launch: LaunchConfig) -> float:
         folder = tmp_path / str(launch.processes)
         folder.mkdir()
-        written = preset_settings(preset, "causal-lm", 8)
+        written = preset_settings("init", "causal-lm" if optimizer == "muon" else "seq2seq", 8)
         config = config_of(
             folder / "coordinator",
             model={"base_model": "llama", "task": "causal-lm"},
-            # A sketch normalizes the gradients by micro-batch, so bases from the data would differ.
-            adapter={**written["adapter"], "target_modules": ["v_proj"], "bases": "random", "wire_dtype": "float32"},
+            adapter={**written["adapter"], "target_modules": ["v_proj"], "wire_dtype": "float32"},
             training={**written["training"], "batch_size": 2},  # so that the epoch has parts
             rounds__num_rounds=2 if written["training"].get("optimizer") == "muon" else 1,  # it keeps a momentum
             rounds__min_clients=1,

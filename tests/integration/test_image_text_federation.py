@@ -35,7 +35,7 @@ def write_data(site: str, fewest: int) -> Path:
     return file
 
 
-@pytest.mark.parametrize("flags", [(), ("--secure-aggregation",), ("--recipe", "4"), ("--epsilon", "8")])
+@pytest.mark.parametrize("flags", [(), ("--secure-aggregation",), ("--epsilon", "8")])
 async def test_sites_with_and_without_images_train_together(
     flags: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -62,7 +62,6 @@ async def test_sites_with_and_without_images_train_together(
             consent = capsys.readouterr().out
             assert "the options that give the model's processor that image size" in consent
             assert ("there is no image" in consent) == (site == "texts")
-            assert ("basis sketch" in consent) == ("--recipe" in flags)
         await asyncio.gather(*(work(settings_of(WorkerConfig, file)) for file in files))
         rounds = json.loads(await run("rounds", "--identity", "fed/operator", "--format", "json"))["rounds"]
         await run("export", "adapter", "--model", model, "--identity", "fed/operator")
@@ -73,7 +72,6 @@ async def test_sites_with_and_without_images_train_together(
     assert load("adapter", max_new_tokens=4).predict("data/a0.png").text
     planned = await run("plan", "fed/federation.toml", "--sites", "4x3", "--worker", "a.toml", "--format", "json")
     assert "takes 4 of an example's 2,048 tokens" in planned
-    assert ('"sketch"' in (tmp_path / "a/egress.jsonl").read_text()) == ("--recipe" in flags)
     if not flags:
         assert load("a", max_new_tokens=4).predict("data/a0.png").text
         assert ".png]" in next((tmp_path / "a").glob("*.html")).read_text()

@@ -3,15 +3,11 @@
 import json
 
 import pytest
-from coordinators import NumpyClient, config_of, serving
 
-from raflora.cli.joining.preview import upload_lines
 from raflora.cli.main import main
 from raflora.cli.support.roles import settings_of
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.defaults import default_settings
 from raflora.coordinator.watching.warnings import ignored_settings
-from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 
 SIZES = {"hidden_size": 256, "num_hidden_layers": 1, "num_attention_heads": 4, "intermediate_size": 256}
 
@@ -47,12 +43,11 @@ def test_init_refuses_a_global_rank_above_the_narrowest_layer(tmp_path, capsys):
     assert not (tmp_path / "other").exists()
 
 
-@pytest.mark.parametrize("recipe", "45")
-def test_settings_that_only_recipe_4_uses_are_reported(tmp_path, recipe):
-    file = init(tmp_path, "--recipe", recipe)
+def test_settings_that_only_recipe_4_uses_are_reported(tmp_path):
+    file = init(tmp_path)
     assert not ignored_settings(settings_of(CoordinatorConfig, file))
     for setting in ("training.drift_correction=true", "training.core_optimizer=adamw"):
-        assert len(ignored_settings(settings_of(CoordinatorConfig, file, overrides=(setting,)))) == (recipe == "5")
+        assert len(ignored_settings(settings_of(CoordinatorConfig, file, overrides=(setting,)))) == 1
 
 
 @pytest.mark.torch
@@ -64,20 +59,6 @@ def test_plan_states_the_memory_of_personalization_only_if_it_uses_adamw(tmp_pat
     assert "Personalization needs up to 1.8 M" in capsys.readouterr().out  # 4 bytes x 128 x 7 layers x 512
 
 
-@pytest.mark.parametrize("recipe", "45")
-async def test_the_consent_mentions_a_sketch_only_if_the_site_sends_one(tmp_path, recipe):
-    settings = default_settings(8, "causal-lm", recipe=recipe)
-    settings["adapter"]["target_modules"] = ["all-linear"]
-    model = {"base_model": "tiny", "task": "causal-lm"}
-    async with serving(config_of(tmp_path, model=model, rounds={"passes": 3}, **settings)) as address:
-        client = NumpyClient(address, "ada", 8)
-        handshake = await client.rpc.handshake()
-        await client.rpc.close()
-    site = WorkerConfig(state_dir=tmp_path / "site", model=ModelConfig(path="base"), data=DataConfig(train="a.jsonl"))
-    [line] = (line for line in upload_lines(site, handshake) if "few for small sites" in line)
-    assert ("sketch" in line) == (recipe == "4")
-
-
 @pytest.mark.parametrize(
     ("flags", "rank", "records", "change"),
     [
@@ -86,7 +67,6 @@ async def test_the_consent_mentions_a_sketch_only_if_the_site_sends_one(tmp_path
         ((), 8, 40, "has adapted how it combines their updates"),
         (("--passes=3",), 8, 40, "has adapted how it combines their updates"),
         ((), 8, 400, ""),
-        (("--recipe=4",), 8, 40, ""),
     ],
 )
 def test_plan_states_the_rate_and_counts_the_drift_files_of_few_records(

@@ -147,7 +147,7 @@ def test_the_plan_before_init_is_the_plan_after_it(
         ("--model ./a/b/c", "no folder"),
         ("--model some/model --offline", "--offline"),
         ("federation.toml --labels a,b", "already sets"),
-        ("federation.toml --recipe 5", "already sets"),
+        ("federation.toml --passes 5", "already sets"),
     ],
 )
 def test_a_plan_without_a_usable_model_says_why(flags: str, reason: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -14,11 +14,10 @@ Numbers have a tolerance, since another CPU rounds differently. Only these are l
 - What follows from fresh noise in the private federation. The sum that was open at the stop takes its noise from
   stored secrets, so its result is compared. Of later sums and of noised counts, only the amount of noise is.
 
-Two values in the egress log must differ: 0.5.0 leaves the core matrices beside a slice out of an update's
-`num_tensors`, and 0.6.0 does not count the layers of a sketch.
+One value in the egress log must differ: 0.5.0 leaves the core matrices beside a slice out of an update's `num_tensors`.
 
-The secure language model cannot go on to the same bytes. Its sites hold results that 0.6.0 computed, which describe
-token layers and must not be sent. The sites compute their sketches again, and the open round starts again.
+The language models of 0.6.0 cannot go on to the same bytes. They sent basis sketches and input moments, so their open
+exchange ends, and their open round starts again.
 """
 
 import asyncio
@@ -32,14 +31,16 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from masking_sites import RANKS
-from reference_outcomes import RESULTS, journal_in, outcome_in, stored_outcomes
-from reference_runs import LATE_SITE, MODES, TRAINER, archive_of, finish, origin_of, stops_of
+from reference_outcomes import RESULTS, outcome_in, stored_outcomes
+from reference_runs import MODES, TRAINER, archive_of, finish, origin_of, stops_of
 from statistics_trainer import SPEC
 from trainer_fork_server import without_torch
 
 from raflora.common.secure_aggregation import narrow_words
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.event_codec import entry_of, event_of
+from raflora.worker.agent.personalization.history import read_history
+from raflora.worker.agent.privacy.report import report_on
 
 pytestmark = pytest.mark.search
 
@@ -52,7 +53,7 @@ UNMASKING = "open"  # the last step of a secure sum
 CONFIRMING = "confirm"  # the consistency round of a sum with shared noise
 
 
-@pytest.mark.parametrize("mode", [mode for mode in MODES if mode != "language-secure"])
+@pytest.mark.parametrize("mode", [mode for mode in MODES if not mode.startswith("language")])
 def test_a_stored_federation_goes_on_to_the_same_result(mode, tmp_path, monkeypatch):
     with tarfile.open(archive_of(mode)) as archive:
         archive.extractall(tmp_path, filter="tar")
@@ -80,24 +81,29 @@ def test_a_stored_federation_goes_on_to_the_same_result(mode, tmp_path, monkeypa
             assert len(found[name]) == len(entries), f"stopped in the {stop}: {name}"
 
 
-def test_a_secure_language_model_goes_on_without_sending_what_the_earlier_release_computed(tmp_path):
-    with tarfile.open(archive_of("language-secure")) as archive:
+@pytest.mark.parametrize("mode", ["language-plain", "language-secure"])
+def test_a_language_model_goes_on_without_sketches_and_moments(mode, tmp_path):
+    with tarfile.open(archive_of(mode)) as archive:
         archive.extractall(tmp_path, filter="tar")
-    num_stored = {stop: len(journal_in(tmp_path / stop)) for stop in stops_of("language-secure")}
-    finish_today("language-secure", tmp_path)
+    stored = {stop: outcome_in(tmp_path / stop, 0) for stop in stops_of(mode)}
+    finish_today(mode, tmp_path)
 
-    for stop in num_stored:
-        events = events_of(journal_in(tmp_path / stop))
+    for stop, then in stored.items():
+        today = outcome_in(tmp_path / stop, 0)
+        assert today["journal"][: len(then["journal"])] == then["journal"]
+        events = events_of(today["journal"])
         kinds = [event["event"] for event in events]
-        assert (kinds.count("HeadComputed"), kinds.count("AdapterPublished")) == (1, 3)
+        ends = [kinds.count(kind) for kind in ("ExchangeFailed", "HeadComputed", "RoundAbandoned")]
+        assert ends == ([1, 0, 0] if stop == "head" else [0, 1, 1])
         closed = [events[place - 1] for place, kind in enumerate(kinds) if kind == "AdapterPublished"]
         assert [len(event["inputs"]) for event in closed] == [len(RANKS)] * 3
-        assert ("RoundAbandoned" in kinds) == (stop == "round")
-        given_up = events[num_stored[stop] : kinds.index("RoundAbandoned")] if stop == "round" else []
-        senders = {event["client_id"] for event in given_up if event["event"] == "UpdateAccepted"}
-        assert senders <= {"bob", LATE_SITE}, "one sends no moments, and the other had not trained yet"
-    for site in RANKS.keys() - {"bob"}:  # which has a privacy budget
-        assert (tmp_path / "head" / site / "state/basis-sketch.safetensors").exists(), "it was computed again"
+        for site in RANKS:
+            sent = today["sites"][site]["egress"][len(then["sites"][site]["egress"]) :]
+            assert "sketch" not in json.dumps(sent)
+            assert {entry["num_tensors"] for entry in sent if entry["kind"] == "update"} == {3 * len(SPEC.modules)}
+        state = tmp_path / stop / "ada/state"
+        assert {each.epoch_parts for each in read_history(state).plans.values()} == {3}, "a round trains on no more"
+        assert report_on(state, None).left.basis_sketches == (mode == "language-plain" or stop == "round")
 
 
 def num_rounds_of(mode):
@@ -195,7 +201,6 @@ def drop_fresh_bytes(entry, name):
     counts = entry.get("report", {}).get("noised_counts")
     if counts and counts[-1]:  # the last value is the variance of the others
         counts[:-1] = [None] * (len(counts) - 1)
-    entry.get("report", {}).pop("basis_sketch", None)
     if not entry.get("report"):
         entry.pop("report", None)
     if entry["words"] == "work":

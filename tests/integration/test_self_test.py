@@ -56,7 +56,6 @@ def test_a_wrong_gradient_fails_its_case(models: Path, monkeypatch: pytest.Monke
         ("Muon", "optim.muon.orthogonalized.__defaults__", (2,)),
         ("recipe 5 in float32", "optim.adapter_muon.orthogonalized", lambda each, _: orthogonalized(each, 2)),
         ("recipe 5 in bfloat16", "optim.weight_scale.exp", lambda _: 1.0),
-        ("whitening", "moments_and_sketches.input_moments.InputWhitening", lambda *_: None),
         ("drift correction", "optim.step.core_drifts", lambda _: []),
         ("drift correction", "optim.drift_correction.DriftCorrection.undo", lambda _: None),
         ("offloading in float32", "model.streamed_blocks._StreamedProduct.backward", lambda *_: (None, None, None)),

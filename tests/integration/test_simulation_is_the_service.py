@@ -41,7 +41,6 @@ NUM_EXAMPLES = 60
 WHOLE = {"method": "raflora", "shrinkage": "sqrt-share", "download": "whole"}
 CORRECTED = {"preset": "init", "drift_correction": True}
 TERNARY = {**CORRECTED, "preset": "init-secure", "set": {"adapter.remainder": "ternary"}}
-MOMENTS = {"adapter.head": "trained", "adapter.core_merge": "moments", "adapter.bases": "data"}
 MUON = {"adapter.head": "trained", "training.optimizer": "muon", "adapter.transfer": "changes"}
 JOIN_SECONDS = 200.0  # for processes that import torch; a bound, not an expectation
 
@@ -182,8 +181,7 @@ def clipped_in(journal_file: Path) -> list[str]:
         ({**WHOLE, "max_change": 1.05, "core": True}, 2, 2, ()),
         ({"preset": "init"}, 3, 3, ("classifier",)),
         pytest.param({"preset": "init-secure"}, 3, 3, ("classifier",), marks=pytest.mark.search),
-        ({"preset": "init", "set": MOMENTS}, 3, 2, ("classifier",)),
-        ({"preset": "init-secure", "set": {**MOMENTS, "adapter.remainder": "rotated"}}, 3, 2, ()),
+        ({"preset": "init-secure", "set": {"adapter.head": "trained", "adapter.remainder": "rotated"}}, 3, 2, ()),
         pytest.param({"preset": "init", "set": MUON}, 3, 3, ("classifier",), marks=pytest.mark.search),
         pytest.param({"preset": "init-secure", "set": MUON}, 3, 3, (), marks=pytest.mark.search),
         pytest.param({"preset": "init", "set": MUON}, 2, 5, (), marks=pytest.mark.nightly),

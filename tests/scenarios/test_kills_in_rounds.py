@@ -21,12 +21,12 @@ pytestmark = [pytest.mark.search, pytest.mark.torch]
 async def federate(folder, failpoints):
     """Run a partial round of four steps, and return its adapter's digest, the site's position and its last failure."""
     folder.mkdir()
-    written = default_settings(8, "causal-lm", recipe="4")
+    written = default_settings(8, "seq2seq")  # for recipe 4
     config = config_of(
         folder / "coordinator",
         model={"base_model": "llama", "task": "causal-lm"},
-        adapter={**written["adapter"], "target_modules": ["v_proj"], "bases": "random"},
-        training={**written["training"], "batch_size": 1, "epoch_parts": 1},
+        adapter={**written["adapter"], "target_modules": ["v_proj"]},
+        training={**written["training"], "batch_size": 1},
         rounds={"passes": 1, "min_clients": 1, "evaluate_every": 0, "finish_in": "0.001s"},
     )
     async with serving(config) as address:

@@ -205,7 +205,7 @@ def test_packing_does_not_change_the_update(site: Site, packed: Site) -> None:
 def test_a_part_of_an_epoch_consists_of_whole_packs(packed: Site) -> None:
     packs = (list(packed.data.train) * 12)[:12]
     larger = dataclasses.replace(packed, data=dataclasses.replace(packed.data, train=packs))
-    plan = {"local_steps": 0, "local_epochs": 1.0, "batch_size": 1, "uses_moments": True}
+    plan = {"local_steps": 0, "local_epochs": 1.0, "batch_size": 1}
     chosen = part_indices(dataclasses.replace(PLAN, **plan, epoch_parts=3), 12)
     third = dataclasses.replace(packed, data=dataclasses.replace(packed.data, train=[packs[n] for n in chosen]))
     assert len(chosen) == 4

@@ -29,7 +29,6 @@ from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.measuring.head_statistics import collect_statistics
 from raflora.worker.trainer.model.adapter import load_model
-from raflora.worker.trainer.moments_and_sketches.input_moments import train_slice_with_moments
 from raflora.worker.trainer.progress import Stopped
 from raflora.worker.trainer.record_digest import digest_of_data, digest_of_records
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
@@ -69,7 +68,6 @@ def training_of(task, folder, *, has_cursor=False, privacy=None, options="plain"
     data = work._examples
     rank = manifest.extra_core_rank
     own = SliceTask(given.adapter, 1.0, given.remainder, {}, plan, data.train, data.collator, rank, bool(privacy))
-    slice_training = train_slice_with_moments if plan.uses_moments else train_slice
     blocks = round_blocks(Cursor(), plan, len(data.train)) if has_cursor else None
 
     def run(name, until=None, memory_batch=4, data_digest=""):
@@ -79,7 +77,7 @@ def training_of(task, folder, *, has_cursor=False, privacy=None, options="plain"
         options = TrainingOptions(memory_batch, blocks=blocks, checkpoints=files)
         if privacy:
             trains = partial(train_with_dp_sgd, privacy=privacy)
-        update, outcome = slice_training(work.model, own, trains, options=options, report=steps)
+        update, outcome = train_slice(work.model, own, trains, options=options, report=steps)
         return encode(update), pytest.approx(outcome.metrics["train_loss"]), steps[-1] - steps[0]
 
     return run
@@ -87,7 +85,7 @@ def training_of(task, folder, *, has_cursor=False, privacy=None, options="plain"
 
 @pytest.mark.parametrize(
     ("task", "has_cursor", "options"),
-    [("causal-lm", True, "plain"), ("causal-lm", True, "muon"), ("regression", False, "plain"), ("dpo", True, "plain")],
+    [("causal-lm", True, "plain"), ("regression", False, "plain"), ("dpo", True, "plain")],
 )
 def test_interrupted_training_goes_on_to_the_same_update(task, has_cursor, options, tmp_path):
     run = training_of(task, tmp_path, has_cursor=has_cursor, options=options)
@@ -123,14 +121,13 @@ def test_a_short_batch_within_a_round_trains_like_one_at_its_end(task, tmp_path)
         options = TrainingOptions(2, blocks=blocks, stop=StopInTime(TimeLimit(0.0), block_ends=blocks.stops))
         rank = manifest.extra_core_rank
         own = SliceTask(given.adapter, 1.0, given.remainder, {}, plan, examples, work._examples.collator, rank, False)
-        slice_training = train_slice_with_moments if plan.uses_moments else train_slice
-        update, outcome = slice_training(work.model, own, train, options=options, report=lambda *_: None)
+        update, outcome = train_slice(work.model, own, train, options=options, report=lambda *_: None)
         return np.concatenate([[outcome.metrics["train_loss"]], *(each.ravel() for each in update.tensors.values())])
 
     np.testing.assert_allclose(one_pass_of(2), one_pass_of(1), atol=1e-4)
 
 
-@pytest.mark.parametrize(("task", "options"), [("regression", "plain"), ("causal-lm", "muon")])
+@pytest.mark.parametrize(("task", "options"), [("regression", "plain"), ("causal-lm", "plain")])
 def test_a_checkpoint_of_the_trainer_of_0_12_0_goes_on_in_the_loop(task, options, tmp_path):
     """Both were saved after step 5. Their dropout drew other numbers, so only the stored state can be compared."""
     with tarfile.open(STORED / "checkpoints-7ab8d7ba.tar.gz") as archive:

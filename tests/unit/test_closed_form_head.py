@@ -8,7 +8,7 @@ from sklearn.metrics import log_loss
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, TensorShape, initial_adapter
 from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer, implied_shares, site_impurity
-from raflora.common.recipe.versions import FIRST
+from raflora.common.recipe.versions import FOURTH
 from raflora.coordinator.aggregation.closed_form_head import (
     skew_factor,
     with_closed_form_head,
@@ -69,12 +69,12 @@ def test_separable_classes_get_a_small_margin_and_the_rare_one_is_still_found():
     logits = logits_of(solved(statistics_of(features, labels)), features)
     assert (logits.argmax(axis=1) == labels).all()
     assert np.mean(logits[np.arange(len(labels)), labels] - logits.mean(axis=1)) == pytest.approx(
-        FIRST.few_classes_margin, rel=0.1
+        FOURTH.few_classes_margin, rel=0.1
     )
 
 
 @pytest.mark.parametrize(
-    ("classes", "of_tokens", "margin"), [(30, False, 2.0), (60, False, 1.5), (60, True, FIRST.token_margin)]
+    ("classes", "of_tokens", "margin"), [(30, False, 2.0), (60, False, 1.5), (60, True, FOURTH.token_margin)]
 )
 def test_the_margin_follows_the_number_of_classes_and_the_task(classes, of_tokens, margin):
     drawn = np.random.default_rng(0)

@@ -18,7 +18,7 @@ from raflora.worker.agent.personalization.history import Federation, TrainingHis
 from raflora.worker.agent.positions import record_position, start_position
 from raflora.worker.trainer_protocol import Load, ModelOrder
 
-PLAN = TrainingPlan(1e-3, 0, 1.0, 8, 0.0, 1.0, 0, 0, uses_moments=True, epoch_parts=3)
+PLAN = TrainingPlan(1e-3, 0, 1.0, 8, 0.0, 1.0, 0, 0, epoch_parts=3)
 ROUNDS = st.lists(st.tuples(st.floats(0.001, 4.0), st.integers(0, 20)), min_size=2, max_size=12)
 
 

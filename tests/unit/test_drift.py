@@ -15,7 +15,7 @@ from raflora.common.lora.codec import WireDtype, encode
 from raflora.common.lora.core_matrix import balanced, directions_of
 from raflora.common.lora.drift import drift_of, local_result, received_factors, with_trained_slice
 from raflora.common.lora.remainder import RemainderLayout, decode_remainder, quantize_adapter
-from raflora.common.recipe.versions import FIRST, VERSIONS
+from raflora.common.recipe.versions import FOURTH, VERSIONS
 from raflora.coordinator.federation.rounds import Kind, OpenRound
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.global_adapter.merging import change_rule
@@ -54,7 +54,7 @@ def test_the_drift_is_the_projected_difference_between_the_global_adapter_and_th
     (u1, s1, v1, after) = directions(1)
     difference = u1 @ np.diag(s1) @ v1 - u0 @ (np.diag(s0) + core(0)["q.core"]) @ v0
     found = drift_of(received(after), local_result(received(before), core(0)))
-    np.testing.assert_allclose(found["q.core"], FIRST.drift_share * u1.T @ difference @ v1.T, atol=1e-5)
+    np.testing.assert_allclose(found["q.core"], FOURTH.drift_share * u1.T @ difference @ v1.T, atol=1e-5)
 
 
 def test_in_recipe_5_the_slice_s_change_counts_and_the_directions_need_not_be_orthogonal():
@@ -66,7 +66,7 @@ def test_in_recipe_5_the_slice_s_change_counts_and_the_directions_need_not_be_or
     old, new = directions_of("q", before), directions_of("q", after)
     own = trained.lora_B @ trained.lora_A + before.lora_B[:, 1:] @ before.lora_A[1:]
     own += old.lora_B @ core(0)["q.core"] @ old.lora_A
-    expected = FIRST.drift_share * new.lora_B.T @ (after.lora_B @ after.lora_A - own) @ new.lora_A.T
+    expected = FOURTH.drift_share * new.lora_B.T @ (after.lora_B @ after.lora_A - own) @ new.lora_A.T
     result = with_trained_slice(local_result({"q": before}, core(0))["q"], before, trained)
     np.testing.assert_allclose(drift_of({"q": after}, {"q": result}, VERSIONS["5"])["q.core"], expected, atol=1e-4)
 

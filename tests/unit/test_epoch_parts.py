@@ -14,7 +14,7 @@ from raflora.worker.agent.guard.validation import check_plan
 from raflora.worker.agent.messages import Blob, MaskedTask, Task, TaskKind
 from raflora.worker.agent.personalization.recipe import fine_tuning_stage
 
-PLAN = TrainingPlan(1e-3, 0, 1.0, 8, 0.0, 1.0, 0, seed=1, muon_step=0.2, uses_moments=True, epoch_parts=3)
+PLAN = TrainingPlan(1e-3, 0, 1.0, 8, 0.0, 1.0, 0, seed=1, muon_step=0.2, epoch_parts=3)
 
 
 @pytest.mark.parametrize("count", [1, 25, 33, 56, 57, 89, 95, 383, 1000])
@@ -44,7 +44,7 @@ def test_personalization_takes_two_epochs():
     assert fine_tuning_stage([replace(PLAN, local_steps=10)] * 9).plan.local_steps == 60
 
 
-@pytest.mark.parametrize("change", [{"local_steps": 5}, {"uses_moments": False}, {"epoch_parts": 0}])
+@pytest.mark.parametrize("change", [{"local_steps": 5}, {"epoch_parts": 0}])
 def test_other_plans_draw_from_all_examples(change):
     assert examples_in_round(replace(PLAN, **change), 960) == 960
 
@@ -68,3 +68,10 @@ def test_members_must_agree_on_the_part():
     plans = [PLAN, replace(PLAN, part_number=1), replace(PLAN, epoch_parts=4), replace(PLAN, epoch_parts=0)]
     rosters = [training_roster(Attempt("a", 1, 1), members, plan, 3, has_cores=True) for plan in plans]
     assert len({roster.digest for roster in rosters}) == 4
+
+
+def test_a_plan_that_omits_step_weights_weights_the_cores_by_records_alone():
+    members = [Member(str(n), str(n), 2, count, 1.0, b"", b"") for n, count in enumerate((16, 16, 24, 24))]
+    plan = replace(PLAN, batch_size=4, epoch_parts=0, omits_step_weights=True)
+    weights = training_roster(Attempt("", 1, 1), members, plan, 3, has_cores=True).core_weights
+    assert list(weights.values()) == pytest.approx([0.2, 0.2, 0.3, 0.3])

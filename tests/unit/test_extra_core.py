@@ -30,7 +30,7 @@ from raflora.common.lora.adapter import (
 )
 from raflora.common.lora.codec import Layout, WireDtype, encode
 from raflora.common.lora.core_matrix import balanced, directions, directions_of, slice_and_core_spec
-from raflora.common.recipe.versions import FIRST
+from raflora.common.recipe.versions import FOURTH
 from raflora.coordinator.aggregation.clipping import ChangeRule
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import (
@@ -241,7 +241,7 @@ def test_a_layer_computes_the_full_adapter_and_its_core_matrix(model: AdaptedMod
     for name, factors in adapter.modules.items():
         core = 0.2 * draw.standard_normal((RANK, RANK)).astype(np.float32)
         with torch.no_grad():
-            lora_layers(model.live)[name].beside.weight.copy_(torch.from_numpy(core / FIRST.core_step))
+            lora_layers(model.live)[name].beside.weight.copy_(torch.from_numpy(core / FOURTH.core_step))
         units = directions_of(name, factors)
         strengths = np.linalg.norm(factors.lora_B, axis=0) * np.linalg.norm(factors.lora_A, axis=1)
         modules[name] = Factors(units.lora_A, (units.lora_B @ (np.diag(strengths) + core)).astype(np.float32))
@@ -264,7 +264,7 @@ def test_the_gradient_of_a_core_matrix_matches_the_reference(model: AdaptedModel
     write_adapter(model, Adapter(idle, adapter.tensors), scaling=1.0, remainder=adapter.modules)
     logits(model)[0, 0].backward()
     for name, layer in lora_layers(model.live).items():
-        expected = FIRST.core_step * layer.lora_A[model.adapter_name].weight.grad @ torch.tensor(units[name].lora_A).T
+        expected = FOURTH.core_step * layer.lora_A[model.adapter_name].weight.grad @ torch.tensor(units[name].lora_A).T
         torch.testing.assert_close(slopes[name], expected, rtol=1e-3, atol=1e-5)
     model.live.zero_grad(set_to_none=True)
 

@@ -30,7 +30,7 @@ from rounds import (
 )
 
 from raflora.common.errors import InvalidRequest
-from raflora.coordinator.federation.explain import explain, explain_bases, explain_head
+from raflora.coordinator.federation.explain import explain, explain_head
 from raflora.coordinator.federation.requests import AbortRound, CloseRound, Join, Leave, Outcome, PublishHead, RollBack
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.schedule import Training
@@ -123,15 +123,6 @@ def test_training_goes_on_when_the_first_exchange_gives_no_head(acts: tuple[Act,
     state = after(*acts, start=exchanging(max_attempts=1))
     assert is_training(state, 1)
     assert explain_head(state).startswith("trained with the adapter")
-
-
-def test_training_goes_on_with_random_bases_if_no_sketch_arrives() -> None:
-    state = exchanging(has_data_bases=True)
-    assert explain(state, 0).startswith("collecting basis sketches before round 1")
-    state = after(tick(100), start=state)
-    assert is_training(state, 1)
-    assert explain_bases(state) == "random instead of estimated from the data, because no site sent basis sketches"
-    assert not explain_head(state)
 
 
 @pytest.mark.parametrize("end", [tick(100), CloseRound(1)])

@@ -13,7 +13,7 @@ from statistics_trainer import SPEC
 from worker_site import train
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.secure_aggregation.messages import KNOWS_MOMENTS, read_offer
+from raflora.common.secure_aggregation.messages import OMITS_STEP_WEIGHTS, read_offer
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.aggregation.secure_aggregation import mean_change
 from raflora.worker.agent.guard import validation
@@ -49,7 +49,7 @@ def test_an_exchange_shares_no_keys_with_a_round_of_the_same_number() -> None:
 def test_only_an_offer_for_training_says_that_the_site_can_omit_step_weights(tmp_path, kind, omits):
     task = replace(TRAINING, kind=kind, plan=replace(TRAINING.plan, omits_step_weights=omits))
     offer = read_offer(replace(participant(task), state_dir=tmp_path).offer("0" * 64, 40), "ada")
-    assert (KNOWS_MOMENTS in offer.plan) == (omits and kind is TaskKind.TRAIN)
+    assert (OMITS_STEP_WEIGHTS in offer.plan) == (omits and kind is TaskKind.TRAIN)
 
 
 def test_the_stricter_policy_on_head_statistics_wins() -> None:
@@ -79,7 +79,6 @@ def test_members_agree_on_the_plan_with_workers_that_lack_its_newer_fields() -> 
             "skew_factor",
             "corrects_drift",
             "recipe_name",
-            "uses_moments",
             "epoch_parts",
             "part_number",
             "uses_adapter_muon",
@@ -108,9 +107,3 @@ def test_a_secure_sum_hides_the_head_of_the_only_worker_that_trains_it(tmp_path:
 
     assert error_of("q_proj.lora_A") < LIMIT / 1000
     assert error_of("classifier.weight") > LIMIT / 10
-
-
-@pytest.mark.parametrize(("masked", "joined_for"), [(None, 3), (MASKED, 0)])
-def test_the_refusal_of_a_basis_sketch_names_it(masked, joined_for) -> None:
-    with pytest.raises(PolicyRefused, match="basis sketches"):
-        check_masked_task(replace(STATISTICS, masked=masked), joined_for, 40, exchanged="basis sketches")

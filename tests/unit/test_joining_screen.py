@@ -53,7 +53,6 @@ def test_every_warning_stays_and_each_upload_has_the_reader_of_its_full_text(mod
 def test_a_secure_site_that_sends_its_own_results_is_told_that_they_are_readable(tmp_path) -> None:
     summed, readable, _ = shortened(terms(tmp_path, "secure", may_send_own_results=True)[0])
     assert "model updates" in summed
-    assert "a basis sketch (it reveals most words of up to 256 records)" in summed
     assert readable.startswith("the coordinator can read: ")
     assert ("test scores" in summed, "test scores" in readable) == (False, True)
 
@@ -69,7 +68,7 @@ def test_a_site_repeats_its_records_no_more_than_the_consent_says(min_examples, 
     stated = re.search(r"fewer than (\d+) records, a pass can train each one up to (\d+) times", " ".join(uploads))
     threshold, most = map(int, stated.groups())
     for parts in range(2, MAX_EPOCH_PARTS + 1):
-        plan = TrainingPlan(1e-3, 0, 1.0, BATCH_SIZE, 0.0, 1.0, 0, 0, uses_moments=True, epoch_parts=parts)
+        plan = TrainingPlan(1e-3, 0, 1.0, BATCH_SIZE, 0.0, 1.0, 0, 0, epoch_parts=parts)
         for records in range(min_examples, threshold + 16):
             repeats = parts / plan_for_site(plan, records, min_examples).epoch_parts
             assert repeats <= (most if records < threshold else 1), (parts, records)

@@ -14,14 +14,9 @@ from raflora.cli.main import main
 from raflora.cli.planning.cost import plan_federation
 from raflora.cli.planning.inputs import PlanInputs
 from raflora.cli.setup.model_files import read_metadata
-from raflora.cli.support.roles import settings_of
 from raflora.common.lora.adapter import AdapterSpec, TensorShape, check_rank
-from raflora.common.lora.codec import Layout, WireDtype
-from raflora.common.lora.remainder import RemainderLayout
-from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import LARGE_MODEL, default_settings
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.settings_rules import rules_of
 from raflora.worker.config import ModelConfig
 from raflora.worker.device.footprint import footprint_of
 from raflora.worker.trainer_protocol import ModelOrder
@@ -41,8 +36,6 @@ LLAMAS = {
     [
         ("1B", (), 128, "fine"),
         ("8B", (), 64, "fine"),
-        ("8B", ("--recipe", "4"), 112, "rotated"),
-        ("70B", ("--recipe", "4", "--secure-aggregation"), 64, "coarse"),
         ("70B", ("--method", "core"), 64, None),
         ("405B", ("--epsilon", "8"), 16, None),
     ],
@@ -60,33 +53,7 @@ def test_init_writes_a_rank_that_the_coordinator_accepts(
     order = ModelOrder("causal-lm", (), ("all-linear",), (), 1, 0)
     spec = shapes.shapes_of(ModelConfig(path=str(tmp_path), offline=True), order).spec
     check_rank(spec, rank)
-    if remainder in ("rotated", "coarse"):
-        manifest = Manifest.of(settings_of(CoordinatorConfig, tmp_path / "fed/federation.toml"), spec, "")
-        own = Layout(spec, 4, WireDtype.BFLOAT16).size_bytes
-        for_sketch = own / rules_of(manifest).num_rounds
-        assert own + for_sketch + RemainderLayout(spec, 4, rank, remainder).size_bytes < 4 * own
-    if remainder == "rotated":
-        sketch = manifest.sketch_layout(4).size_bytes / rules_of(manifest).num_rounds
-        assert manifest.update_bytes(4, has_moments=True) + sketch < 2.5 * own
     assert read_metadata(str(tmp_path)).per_rank == sum(each.in_features + each.out_features for each in spec.modules)
-
-
-@pytest.mark.parametrize(
-    ("changes", "rank"),
-    [
-        ({}, 256),
-        ({"masked": True}, 256),
-        ({"per_rank": LARGE_MODEL // 2}, 128),
-        ({"per_rank": 0}, 128),
-        ({"narrowest_layer": 192}, 128),
-        ({"narrowest_layer": 0}, 128),
-        ({"is_warm": True}, 128),
-        ({"task": "sequence-classification"}, 128),
-    ],
-)
-def test_only_a_small_language_model_with_wide_layers_gets_twice_the_rank(changes: dict[str, Any], rank: int) -> None:
-    distilgpt2 = {"task": "causal-lm", "narrowest_layer": 768, "per_rank": 73_728, "recipe": "4"}
-    assert default_settings(**distilgpt2 | changes)["adapter"]["global_rank"] == rank
 
 
 @pytest.mark.parametrize(("per_rank", "rank"), [(73_728, 128), (2_621_440, 64)])
@@ -140,11 +107,11 @@ def test_the_plan_counts_head_statistics_once(changes: dict[str, Any], size_byte
 @pytest.mark.torch
 @pytest.mark.search
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("variant", "own_figure"), [("default", "sketch, once"), ("drift correction", "drift, disk")])
-def test_the_plan_agrees_with_a_measured_round(variant, own_figure, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("variant", "own"), [("default", ()), ("drift correction", ("drift, disk",))])
+def test_the_plan_agrees_with_a_measured_round(variant, own, tmp_path: Path) -> None:
     benchmark = pytest.importorskip("benchmarks.large_model")
     given = argparse.Namespace(batch=4, tokens=256, dtype="bfloat16", gradient_checkpointing=False)
     found = benchmark.measure(tmp_path, "wide-768", benchmark.VARIANTS[variant], given)
-    for figure in ("download", "upload", own_figure):
+    for figure in ("download", "upload", *own):
         assert found[f"{figure}, planned"] == found[figure]
     assert found["memory, planned"] == pytest.approx(found["memory"], rel=0.1)

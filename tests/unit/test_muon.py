@@ -16,13 +16,10 @@ from raflora.common.lora.adapter import (
 from raflora.common.lora.drift import NO_DRIFT
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.families import layer_factor
-from raflora.common.recipe.versions import FIRST
+from raflora.common.recipe.versions import FOURTH
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.custom.plan_overrides import applying_plan
-from raflora.worker.trainer.distributed.group import SINGLE_PROCESS
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
-from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
-from raflora.worker.trainer.moments_and_sketches.whitening import InputWhitening, whitening_matrices
 from raflora.worker.trainer.optim import muon
 from raflora.worker.trainer.optim.core_muon import CoreMuon, Damping
 from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
@@ -68,15 +65,6 @@ def trained(model, plan, memory_batch=None, gain=1.0, drift=NO_DRIFT):
     return read_adapter(model)
 
 
-def whitened(model, plan, memory_batch=None):
-    """Return the trained cores, and the sums for their input moments."""
-    start(model, 1.0, NO_DRIFT)
-    moments = InputMoments(model)
-    options = moments.added_to(TrainingOptions(memory_batch))
-    train(model, EXAMPLES, plan, collator=default_data_collator, options=options, report=lambda *_: None)
-    return cores_of(read_adapter(model)), torch.stack(list(moments.sums.values()))
-
-
 def cores_of(adapter):
     return np.stack([tensor for name, tensor in adapter.tensors.items() if name.endswith(CORE)])
 
@@ -97,32 +85,8 @@ def test_a_step_has_the_planned_spectral_norm_whatever_the_micro_batch(model):
     np.testing.assert_allclose(cores_of(trained(model, FROZEN, memory_batch=2)), cores, atol=2e-4)
 
 
-def test_whitening_shortens_only_the_directions_with_variance():
-    turn = torch.linalg.qr(torch.randn(3, 3, generator=torch.Generator().manual_seed(0)))[0]
-    products = 50 * turn[:, :1] @ turn[:, :1].T  # at a mean eigenvalue of 1, the only one is 3
-    found, *unusable = whitening_matrices(torch.stack([factor * products for factor in (1, 0, torch.nan, torch.inf)]))
-    torch.testing.assert_close((found @ turn).norm(dim=0), torch.tensor([0.5, 1.0, 1.0]))
-    torch.testing.assert_close(unusable, [torch.eye(3)] * 3)
-
-
-def test_a_whitened_step_is_orthogonal_for_the_whitened_inputs_whatever_the_micro_batch(model):
-    order = replace(DISTILBERT_ORDER, target_modules=("out_lin",))  # the first queries and values are not whitened
-    model = load_model(ModelConfig(path=str(model.folder), device="cpu", offline=True), order)
-    plan = replace(FROZEN, uses_moments=True, muon_step=0.05 * FIRST.data_bases_step / FIRST.whitened_step)
-    cores, sums = whitened(model, plan)
-    whitening = whitening_matrices(sums).numpy()
-    np.testing.assert_allclose(np.linalg.norm(cores @ np.linalg.inv(whitening), 2, axis=(1, 2)), 0.05, rtol=0.25)
-    assert np.linalg.norm(cores) < 0.9 * np.linalg.norm(cores_of(trained(model, FROZEN)))
-    np.testing.assert_allclose(whitened(model, plan, memory_batch=2)[0], cores, atol=2e-4)
-
-
-def test_a_site_that_withholds_its_moments_does_not_shape_its_cores_by_them(model):
-    withheld = trained(model, replace(FROZEN, uses_moments=True))
-    np.testing.assert_array_equal(cores_of(withheld), cores_of(trained(model, FROZEN)))
-
-
-def core_muon(cores, whitening=None):
-    optimizer = CoreMuon(cores, replace(FROZEN, muon_step=0.1, warmup_steps=0), Damping(), whitening)
+def core_muon(cores):
+    optimizer = CoreMuon(cores, replace(FROZEN, muon_step=0.1, warmup_steps=0), Damping())
     optimizer.param_groups[0].update(done=0, total_steps=1)
     return optimizer
 
@@ -130,24 +94,15 @@ def core_muon(cores, whitening=None):
 def test_steps_that_overflow_leave_no_trace_in_the_next():
     def core_after(overflows):
         core = torch.zeros(3, 3, requires_grad=True)
-        products = torch.zeros(3, 3)
-        optimizer = core_muon({"q": core}, InputWhitening({core: products}, SINGLE_PROCESS))
+        optimizer = core_muon({"q": core})
         for _ in range(overflows):
             core.grad = torch.full((3, 3), torch.nan)
             optimizer.step()
-        products[0, 0] = 1.0
         core.grad = torch.eye(3)
         optimizer.step()
         return core.detach()
 
     torch.testing.assert_close(core_after(4), core_after(0))
-
-
-def test_whitening_tolerates_moments_of_rank_one_with_the_precision_of_tf32():
-    direction = torch.nn.functional.normalize(torch.randn(1, 128, generator=torch.Generator().manual_seed(0)))
-    products = direction.T @ direction
-    exact, rounded = whitening_matrices(torch.stack([products, products.half().float()]))
-    assert torch.linalg.matrix_norm(rounded - exact, 2) < 0.01
 
 
 def test_a_steeper_loss_gets_a_smaller_step_although_gradients_are_clipped(model):
@@ -221,7 +176,7 @@ def test_with_drift_correction_a_short_round_moves_the_cores_further_and_the_sli
     full, shortened = (
         np.abs(each.modules[name].lora_B - given.modules[name].lora_B).max() for each in (plain, corrected)
     )
-    assert shortened / full == pytest.approx(FIRST.corrected_slice_rate, rel=0.01)
+    assert shortened / full == pytest.approx(FOURTH.corrected_slice_rate, rel=0.01)
 
 
 def test_a_frozen_head_is_returned_unchanged_and_is_trainable_again_afterward(model):
@@ -253,7 +208,7 @@ def test_a_user_s_trainer_steps_the_cores_with_muon_and_the_rest_with_its_optimi
     given = start(model)
     arguments = TrainingArguments(str(tmp_path), optim="sgd", use_cpu=True, report_to="none", disable_tqdm=True)
     trainer = Trainer(model.live, arguments, train_dataset=EXAMPLES)
-    with applying_plan(trainer, replace(PLAN, max_grad_norm=1.0, learning_rate=0.1, uses_moments=True), at_most=4):
+    with applying_plan(trainer, replace(PLAN, max_grad_norm=1.0, learning_rate=0.1), at_most=4):
         trainer.train()
     found = read_adapter(model)
     np.testing.assert_allclose(np.linalg.norm(cores_of(found), 2, axis=(1, 2)), PLAN.muon_step, rtol=0.3)

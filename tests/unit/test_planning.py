@@ -388,17 +388,3 @@ def test_base_model_facts_are_read_and_unknown_keys_are_ignored() -> None:
 def test_facts_that_are_not_non_negative_integers_are_rejected(value: object) -> None:
     with pytest.raises(ConfigError, match=r"spec.json: base.layers is .*; expected a non-negative integer"):
         BaseFacts.from_json({"layers": value}, "spec.json")
-
-
-def test_the_plan_counts_the_sketchs_host_memory_and_a_long_rounds_wide_cores() -> None:
-    cores = {
-        "adapter__download": "whole",
-        "adapter__core": True,
-        "adapter__core_merge": "moments",
-        "adapter__bases": "data",
-    }
-    secure = {"aggregation__method": "raflora-factors", "aggregation__masked": True, "aggregation__wide_cores": True}
-    settings = {**cores, **secure, "adapter__global_rank": 8, "rounds__min_clients": 3}
-    short, long = (planned(THREE, **settings, training__local_steps=steps).levels[0] for steps in (128, 129))
-    assert long.update_bytes - short.update_bytes == 2 * len(SMALL.modules) * 8 * 8
-    assert short.further_host.size_bytes == 8 * 8 * SMALL.per_rank

@@ -199,8 +199,6 @@ LOOSE_AND_STRICT: dict[str, tuple[Any, Any, Any]] = {  # two values, and the str
     "may_train_token_layers": (True, False, False),
     "may_send_gain": (True, False, False),
     "may_send_head_statistics": (True, False, False),
-    "may_send_input_moments": (True, False, False),
-    "may_send_basis_sketch": (True, False, False),
     "may_send_class_counts": (True, False, False),
     "may_send_data_summary": (None, False, False),
     "may_send_calibration": (None, False, False),

@@ -43,7 +43,9 @@ def test_six_blocks_take_longer_steps_than_under_recipe_3_only_if_there_is_noise
     assert length("4", 36) == pytest.approx(2.6 * length("3", 36), rel=0.05)
 
 
-@pytest.mark.parametrize(("recipe", "records", "share"), [("4", 2000, 0.2), ("4", 170, 0.95), ("3", 170, 0.52)])
+@pytest.mark.parametrize(
+    ("recipe", "records", "share"), [("4", 2000, 0.2), ("4", 170, 0.95), ("4 min_step_signal=0", 170, 0.52)]
+)
 def test_the_head_gets_the_budget_if_the_rounds_would_add_nothing(tmp_path, recipe, records, share):
     manifest = manifest_of(tmp_path, recipe)
     profile = Profile(4, records, privacy=PrivacyClaim(8, 1e-5))

@@ -14,9 +14,8 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleSha
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.defaults import BY_TASK
 from raflora.common.recipe.families import layer_factor
-from raflora.common.recipe.rules import rate_below_head
-from raflora.common.recipe.step_size import full_steps, longest_step
-from raflora.common.recipe.versions import _COORDINATOR_ONLY, FIRST, VERSIONS, name_for_sites, recipe_named
+from raflora.common.recipe.step_size import full_steps
+from raflora.common.recipe.versions import _COORDINATOR_ONLY, FOURTH, VERSIONS, name_for_sites, recipe_named
 from raflora.common.tasks import TASKS
 from raflora.coordinator.aggregation.clipping import ChangeRule, MuonReach
 from raflora.coordinator.aggregation.method import MethodOptions
@@ -24,8 +23,7 @@ from raflora.coordinator.aggregation.momentum import coefficient_of
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.defaults import default_rounds, default_settings
 from raflora.coordinator.federation.head import Head
-from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.settings_rules import rules_of
+from raflora.coordinator.manifest import Manifest, training_of
 from raflora.simulation.presets import preset_settings
 
 RANK = 8
@@ -45,12 +43,17 @@ def test_the_manifest_names_the_version_and_an_unknown_one_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize("version", ["1", "2", "3"])
-def test_a_stored_recipe_gets_none_of_the_rules_of_recipe_4(tmp_path, version):
-    stored = Manifest.from_content(replace(language_manifest(tmp_path), recipe_name=version).content)
-    plan = stored.plan(1, "ada")
-    assert (plan.recipe_name, plan.uses_moments, plan.has_parts) == (version, False, False)
-    assert stored.core_steps(800) == pytest.approx(40), "100 steps of 0.4 times the full length"
-    assert rate_below_head(stored.recipe, 1.0, 72) == 1.0
+def test_an_earlier_recipe_keeps_its_name_and_follows_recipe_4(tmp_path, version):
+    today = manifest_with_cores(tmp_path)
+    stored = Manifest.from_content(replace(today, recipe_name=version).content)
+    assert stored.digest != today.digest
+    assert stored.plan(1, "ada") == replace(today.plan(1, "ada"), recipe_name=version)
+    assert stored.recipe == today.recipe
+
+
+def manifest_with_cores(tmp_path):
+    config = config_of(tmp_path, adapter__download="whole", adapter__core=True, training__core_optimizer="muon")
+    return Manifest.of(config, SPEC, "")
 
 
 @pytest.mark.parametrize(
@@ -67,21 +70,6 @@ def test_a_closed_form_head_needs_few_passes(task, method, is_warm, passes):
     assert default_rounds(task, method, is_warm=is_warm)["passes"] == passes
 
 
-def language_manifest(tmp_path, **changes):
-    written = default_settings(8, "causal-lm", recipe="4")
-    settings = {f"{section}__{key}": value for section, values in written.items() for key, value in values.items()}
-    return Manifest.of(config_of(tmp_path, **settings | changes), SPEC, "")
-
-
-def test_recipe_4_has_moments_in_place_of_drift_correction_momentum_and_step_weights(tmp_path):
-    manifest = language_manifest(tmp_path)
-    plan = manifest.plan(1, "ada")
-    assert (manifest.recipe_name, plan.recipe_name) == ("4", "3"), "workers of 0.5.0 know only the latter"
-    assert (plan.uses_moments, rules_of(manifest).has_data_bases) == (True, True)
-    assert (plan.corrects_drift, rules_of(manifest).has_momentum, manifest.core_steps(800)) == (False, False, 1)
-    assert (plan.muon_step, longest_step(plan)) == pytest.approx((0.18, 0.48)), "0.5.0 cannot whiten"
-
-
 @pytest.mark.parametrize(
     ("version", "change", "sent"),
     [("4", {"muon_momentum": 0.9}, "4"), ("5", {"muon_momentum": 0.9}, "5"), ("5", {"size_power": 0.9}, "3")],
@@ -91,13 +79,13 @@ def test_a_changed_constant_reaches_the_sites_that_read_it(monkeypatch, version,
     assert name_for_sites(version) == sent
 
 
-def test_recipe_5_needs_new_workers_and_has_no_sketch_moments_or_slope(tmp_path):
+def test_recipe_5_needs_new_workers_and_has_no_slope(tmp_path):
     written = preset_settings("init", "causal-lm", 8)
     settings = {f"{section}__{key}": value for section, values in written.items() for key, value in values.items()}
     manifest = Manifest.from_content(Manifest.of(config_of(tmp_path, **settings), SPEC, "").content)
     plan = manifest.plan(1, "ada")
     assert (plan.recipe_name, plan.uses_adapter_muon, plan.has_parts) == ("5", True, True)
-    assert (rules_of(manifest).has_data_bases, manifest.adapter.merges_by_moments, plan.muon_step) == (False, False, 0)
+    assert plan.muon_step == 0
     assert manifest.plan(1, "ada", num_rounds=80).learning_rate == pytest.approx(plan.learning_rate / 2)
     for factors in manifest.slice_of(manifest.first_adapter(), 2).modules.values():
         np.testing.assert_allclose(np.linalg.norm(factors.lora_A, axis=1), 1, rtol=1e-5)
@@ -118,7 +106,7 @@ def test_every_task_has_a_row_of_defaults():
 
 @pytest.mark.parametrize(
     ("version", "layers", "skew", "factor"),
-    [("4", 12, 1.0, 1.0), ("4", 72, 1.0, 1 / 6), ("4", 24, 0.5, 0.25), ("4", 72, 0.05, 0.05), ("3", 72, 0.5, 0.5)],
+    [("4", 12, 1.0, 1.0), ("4", 72, 1.0, 1 / 6), ("4", 24, 0.5, 0.25), ("4", 72, 0.05, 0.05)],
 )
 def test_many_layers_below_a_frozen_head_slow_the_slices_but_not_muon(tmp_path, version, layers, skew, factor):
     config = config_of(tmp_path, adapter__download="whole", adapter__core=True, training__core_optimizer="muon")
@@ -145,26 +133,13 @@ def test_many_layers_below_a_frozen_head_slow_the_slices_but_not_muon(tmp_path, 
     ],
 )
 def test_a_new_federation_has_only_the_rules_that_its_task_needs(tmp_path, task, has_step_weights, has_momentum):
-    assert ("momentum" in default_settings(8, task, recipe="4")["aggregation"]) == has_momentum
-    assert preset_settings("init-0.5.0", task)["aggregation"]["momentum"] == "auto"
-    manifest = language_manifest(tmp_path, adapter__core_merge="mean")
+    assert ("momentum" in default_settings(8, task)["aggregation"]) == has_momentum
+    manifest = manifest_with_cores(tmp_path)
     manifest = replace(manifest, model=manifest.model.model_copy(update={"task": task}))
-    assert manifest.core_steps(800) == pytest.approx(40 if has_step_weights else 1)
+    assert manifest.core_steps(800, replace(training_of(manifest.training), local_steps=100)) == pytest.approx(
+        40 if has_step_weights else 1
+    )
     assert manifest.plan(1, "ada").omits_step_weights != has_step_weights
-    stored = replace(manifest, recipe_name="3")
-    assert (stored.core_steps(800), stored.plan(1, "ada").omits_step_weights) == (pytest.approx(40), False)
-
-
-def test_a_stored_federation_with_moments_keeps_its_steps_and_weights(tmp_path):
-    stored = Manifest.from_content(replace(language_manifest(tmp_path), recipe_name="3").content)
-    plan = stored.plan(1, "ada")
-    assert (plan.uses_moments, plan.muon_step) == (False, pytest.approx(0.3))
-    assert stored.core_steps(800) > 1
-
-
-def test_turning_off_the_cores_also_turns_off_their_moments_and_bases(tmp_path):
-    manifest = language_manifest(tmp_path, adapter__core=False)
-    assert (manifest.spec_with_moments, rules_of(manifest).exchanges_statistics) == (SPEC, False)
 
 
 @pytest.mark.parametrize("name", ["1 no_such_field=1", "1 muon_ratio=large", "99"])
@@ -175,7 +150,7 @@ def test_a_wrong_name_is_an_error(name):
 
 @pytest.mark.parametrize(
     ("version", "classes", "sites", "beta"),
-    [("2", 2, 12, 0.5), ("3", 2, 10, 0.0), ("3", 9, 40, 0.5), ("3", 10, 12, 0.5), ("3", 1, 12, 0.5), ("3", 0, 12, 0.5)],
+    [("3", 2, 10, 0.0), ("3", 9, 40, 0.5), ("3", 10, 12, 0.5), ("3", 1, 12, 0.5), ("3", 0, 12, 0.5)],
 )
 def test_few_classes_get_momentum_only_with_many_sites(version, classes, sites, beta):
     assert coefficient_of("auto", [5] * sites, recipe_named(version), classes) == pytest.approx(beta)
@@ -189,9 +164,9 @@ def clipped(sites, layer, *, corrects_drift):
     updates = []
     for number, (optimizer, of_slice, of_core) in enumerate(sites):
         rate = RATE
-        core = np.full((RANK, RANK), FIRST.core_step * RATE * STEPS / 3)
+        core = np.full((RANK, RANK), FOURTH.core_step * RATE * STEPS / 3)
         if optimizer == "muon":  # the furthest that it can go
-            distance = plan.muon_step * full_steps(FIRST, STEPS, corrects_drift=corrects_drift)
+            distance = plan.muon_step * full_steps(FOURTH, STEPS, corrects_drift=corrects_drift)
             rate = RATE * (0.22 if corrects_drift else 1)
             core = 1.2 * layer_factor(layer) * distance * np.eye(RANK)
         moved = np.float32(of_slice * rate * STEPS / 3)

@@ -1,11 +1,13 @@
 """Going on without a removed site, as the state machine decides it."""
 
+from dataclasses import replace
+
 import pytest
 from rounds import ADA, BOB, CEM, after, founded, joins, one_round, opened, outcome, started, trains
 
 from raflora.common.errors import InvalidRequest
 from raflora.coordinator.federation.provenance import privacy_record
-from raflora.coordinator.federation.requests import Join, Outcome, PublishHead, Retrain, RollBack, Withdraw
+from raflora.coordinator.federation.requests import ChangeRules, Join, Outcome, PublishHead, Retrain, RollBack, Withdraw
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.rules import Recovery
 from raflora.coordinator.federation.schedule import Training
@@ -74,13 +76,16 @@ def test_the_rounds_with_the_site_are_barred_even_if_a_rollback_has_already_disc
 
 
 def sketches(*names):
-    return *(act for name in names for act in trains(name)), lambda state: PublishHead(
-        opened(state).attempt, "bases", "", 0
+    """Return the acts of a stored exchange of basis sketches, with the upgrade that has ended such exchanges."""
+    return (
+        *(act for name in names for act in trains(name)),
+        lambda state: ChangeRules(replace(state.rules, exchanges_statistics=False)),
+        lambda state: PublishHead(opened(state).attempt, "bases", "", 0),
     )
 
 
 @pytest.mark.parametrize("offer_of_cem", [offers, joins])
-def test_bases_from_the_data_are_estimated_once_and_again_without_a_removed_site(offer_of_cem):
+def test_bases_from_the_data_are_recorded_and_are_dropped_with_a_removed_site(offer_of_cem):
     state = founded(num_rounds=4, min_clients=3, exchanges_statistics=True, has_data_bases=True)
     state = after(offers(ADA), offers(BOB), offer_of_cem(CEM), start=state)
     state = after(*sketches(*(each.client_id for each in opened(state).assignments)), start=state)
@@ -92,7 +97,7 @@ def test_bases_from_the_data_are_estimated_once_and_again_without_a_removed_site
 
     state = after(*without(CEM), start=state)
     assert (state.start_digest, state.statistics_in(0)) == ("start", set())
-    assert [each.client_id for each in state.exchange.assignments] == [ADA, BOB, "dan"]
+    assert opened(state).kind is Kind.TRAIN
 
 
 def test_stored_bases_that_never_held_the_removed_site_are_kept():

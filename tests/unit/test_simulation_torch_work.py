@@ -211,7 +211,7 @@ def test_a_plan_has_all_of_the_settings() -> None:
     training = TrainingConfig(learning_rate=1e-2, lora_dropout=0.3, freeze_token_layers=True, replay=True, **changed)
     found = dict(vars(build_plan(training, learning_rate=1e-3, seed=7, freezes_lora_A=True)))
     assert (found.pop("learning_rate"), found.pop("seed"), found.pop("freezes_lora_A")) == (1e-3, 7, True)
-    set_by_manifest = ("freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "uses_moments")
+    set_by_manifest = ("freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name")
     set_by_manifest += ("epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon", "skips_rounds")
     set_by_manifest += ("has_step_weights", "balances_sites")
     assert found.pop("freezes_token_layers")

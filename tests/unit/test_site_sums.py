@@ -48,7 +48,7 @@ HANDSHAKE = HandshakeResult(
     MODEL,
     wants_statistics=True,
     wants_reports=True,
-    wants_sums=("calibration", "leakage", "input_moments", "basis_sketch"),
+    wants_sums=("calibration", "leakage"),
 )
 OF_CHATS = replace(
     HANDSHAKE,
@@ -95,11 +95,7 @@ def test_a_site_that_consented_to_sums_sends_nothing_if_the_coordinator_stops_su
     assert "policy.may_send_own_results=false" in consent_settings(site(tmp_path), secure)
     assert "with each evaluation, a data summary" in " ".join(upload_lines(config, secure))
     assert offered_reports(config, secure).sent == HANDSHAKE.asked_sums
-    assert offered_reports(config, replace(secure, sums_reports=False)).sent == (
-        "head_statistics",
-        "input_moments",
-        "basis_sketch",
-    )
+    assert offered_reports(config, replace(secure, sums_reports=False)).sent == ("head_statistics",)
 
 
 @pytest.mark.parametrize(

@@ -81,7 +81,6 @@ def test_a_secure_sum_has_them_and_keeps_its_ranges():
 @pytest.mark.parametrize("masked", [False, True])
 def test_init_writes_them_only_for_recipe_5(masked):
     assert default_settings(task="causal-lm", masked=masked)["aggregation"]["step_weights"] == "balanced"
-    assert "step_weights" not in default_settings(task="causal-lm", masked=masked, recipe="4")["aggregation"]
     assert "step_weights" not in default_settings(task="sequence-classification", masked=masked)["aggregation"]
 
 

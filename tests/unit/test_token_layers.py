@@ -1,4 +1,4 @@
-"""No sketch, no input moments and no update of a layer whose input depends on the token alone."""
+"""No update of a layer whose input depends on the token alone."""
 
 import dataclasses
 from functools import partial
@@ -6,27 +6,22 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from core_adapters import prepare_for_core_training
 from model_families import DECODER, LAYERS, OPT, T5, TEXTS, save_model
 from task_cases import CASES
-from tiny_models import PLAN, random_adapter, same
+from tiny_models import PLAN, random_adapter
 from vision_models import FAMILIES as VISION_FAMILIES
 from vision_models import save_vision_model
 
-from raflora.common.lora.adapter import Adapter, initial_adapter
+from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.core_matrix import name_of_core
-from raflora.common.moments_and_sketches.moments import has_data, name_of_moments
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import LocalData
 from raflora.worker.trainer.activation_cache import keep_frozen
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
-from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
-from raflora.worker.trainer.moments_and_sketches.basis_sketch import collect_sketch
-from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
+from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer.training import train
-from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import Privacy
 
 pytestmark = pytest.mark.torch
@@ -151,51 +146,14 @@ def records(count=8):
     return [{"input_ids": row, "labels": row} for row in rows]
 
 
-def round_of(model, examples, collator, *, whitens=True, **plan):
-    """Return the sketch, the update and the moments of one step."""
-    options = {"collator": collator, "report": lambda *_: None}
-    step = dataclasses.replace(PLAN, local_steps=1, batch_size=8, muon_step=0.05, uses_moments=whitens, **plan)
-    start = Adapter(prepare_for_core_training(initial_adapter(model.spec, 4, seed=0)).modules, {})
-    write_adapter(model, start, scaling=1.0)
-    sketch = collect_sketch(model, examples, step, 6, memory_batch=None, **options)
-    write_adapter(model, start, scaling=1.0, has_extra_core=True)
-    moments = InputMoments(model)
-    train(model, examples, step, options=moments.added_to(TrainingOptions()), **options)
-    return sketch, read_adapter(model), moments.factors()
-
-
-def described(model, sketch, moments):
-    """Return the layers with a sketch, and those with moments."""
-    return (
-        {name for name, part in sketch.modules.items() if part.lora_A.any() or part.lora_B.any()},
-        {name for name in model.layers if has_data(moments[name_of_moments(name)])},
-    )
-
-
 def preparation_of(model):
     return model.task.prepare(model.folder, model.base, model.labels, DataConfig())
 
 
-@pytest.mark.parametrize("plan", [{}, {"lora_dropout": 0.1}], ids=["fused", "with hooks"])
-def test_a_token_layer_has_no_sketch_no_moments_and_no_whitened_core(plan, tmp_path):
-    model = family(tmp_path, "llama")
-    collator = preparation_of(model).collator
-    sketch, update, moments = round_of(model, records(), collator, **plan)
-    assert described(model, sketch, moments) == (set(model.layers) - LLAMA_LAYERS,) * 2
-    assert same(round_of(model, records(), collator, **plan)[1], update), "trying the model changes no update"
-
-    _, plain, _ = round_of(model, records(), collator, whitens=False, **plan)
-    for name in model.layers:
-        one, other = (each.tensors[name_of_core(name)] for each in (update, plain))
-        is_parallel = np.allclose(one / np.linalg.norm(one), other / np.linalg.norm(other), atol=1e-4)
-        assert is_parallel == (name in LLAMA_LAYERS)
-
-
 def test_nothing_is_withheld_above_cached_blocks(tmp_path):
     model = family(tmp_path, "llama", targets=("layers.1.*",))
-    preparation, data = keep_frozen(model, preparation_of(model), LocalData(records(), records(1)))
-    sketch, _, moments = round_of(model, data.train, preparation.collator)
-    assert described(model, sketch, moments) == (set(model.layers),) * 2
+    keep_frozen(model, preparation_of(model), LocalData(records(), records(1)))
+    assert not any(map(model.is_token_layer, model.layers))
 
 
 def changed_layers(model, privacy=None, **plan):

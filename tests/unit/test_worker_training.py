@@ -180,7 +180,7 @@ def test_epochs_count_when_no_steps_are_given(site: Site) -> None:
 
 
 def test_a_site_too_small_for_four_parts_trains_on_all_records_at_half_the_rate(site: Site) -> None:
-    epoch = {"local_steps": 0, "local_epochs": 1.0, "batch_size": 8, "uses_moments": True}
+    epoch = {"local_steps": 0, "local_epochs": 1.0, "batch_size": 8}
     in_parts, _ = site.trained(start(site), **epoch, learning_rate=0.02, epoch_parts=4)
     assert encode(in_parts) == encode(site.trained(start(site), **epoch, learning_rate=0.01)[0])
 

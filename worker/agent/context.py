@@ -12,10 +12,9 @@ from raflora.common.lora.core_matrix import slice_spec, update_spec
 from raflora.common.lora.head_statistics import OutputLayer
 from raflora.common.lora.target_range import TargetRange
 from raflora.common.modes import Protection, TrainedParts
-from raflora.common.moments_and_sketches.moments import with_moments
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
-from raflora.common.reports.quantities import BASIS_SKETCH, INPUT_MOMENTS, QUANTITIES
+from raflora.common.reports.quantities import QUANTITIES
 from raflora.common.telemetry.trackers import Trackers
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.agent.telemetry.metrics import WorkerMetrics
@@ -102,26 +101,6 @@ class JoinTerms:
         """The offered quantities that come with an evaluation in a format that all share."""
         return tuple(name for name, is_sent in self.offered.items() if is_sent and QUANTITIES[name].size)
 
-    @property
-    def sends_moments(self) -> bool:
-        """Whether each update also holds input moments."""
-        return self.offered.get(INPUT_MOMENTS.name, False)
-
-    @property
-    def gives_bases(self) -> bool:
-        """Whether this site offered a basis sketch. A federation has these or head statistics, never both."""
-        return self.offered.get(BASIS_SKETCH.name, False)
-
-    @property
-    def exchanged(self) -> str:
-        """What this site uploads in an exchange, for messages; empty if it offered nothing."""
-        return "basis sketches" if self.gives_bases else "head statistics" if self.statistics_layer else ""
-
-    @property
-    def allows_replicas(self) -> bool:
-        """Whether a federation with these terms can transfer changes."""
-        return self.trained_parts is not TrainedParts.CORE and not self.sends_moments
-
     def layout(self, rank: int) -> Layout:
         """Return the file layout of a slice of this rank."""
         return Layout(slice_spec(self.spec, self.trained_parts, rank), rank, self.wire_dtype)
@@ -129,7 +108,7 @@ class JoinTerms:
     def update_layout(self, rank: int) -> Layout:
         """Return the file layout of an update of this rank."""
         spec = update_spec(self.spec, self.trained_parts, self.extra_core_rank or rank)
-        return Layout(with_moments(spec, self.extra_core_rank) if self.sends_moments else spec, rank, self.wire_dtype)
+        return Layout(spec, rank, self.wire_dtype)
 
 
 @dataclass(frozen=True)

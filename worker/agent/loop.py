@@ -47,7 +47,7 @@ from raflora.common.modes import Protection, TrainedParts
 from raflora.common.reports.clearance import WITHDRAWN
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
-from raflora.common.reports.quantities import HEAD_STATISTICS, QUANTITIES
+from raflora.common.reports.quantities import HEAD_STATISTICS
 from raflora.common.reports.vectors import scale_of
 from raflora.common.secure_aggregation.roster import MIN_BATCHES, MaskedStep
 from raflora.common.system.file_stamp import NO_FILE
@@ -287,8 +287,7 @@ class Agent:
         max_rank = min(config.rank_in(handshake.model.global_rank), spec.largest_rank)
         counts = await self._count(handshake, config, loaded)
         told = replace(loaded, num_examples=counts.train, num_test_examples=counts.test) if counts else loaded
-        exchanges = bool(layer) or any(QUANTITIES[name].gives_bases for name in offer.sent)
-        profile = _profile_of(settled, told, max_rank, sends_statistics=exchanges, of_sums=is_private)
+        profile = _profile_of(settled, told, max_rank, sends_statistics=bool(layer), of_sums=is_private)
         profile = replace(profile, min_round_examples=policy.min_round_examples(config, handshake))
         profile = replace(profile, batched_examples=loaded.batched_examples if config.policy.privacy is None else 0)
         profile = replace(profile, scores_answers=will_score(offer, config.policy, loaded, is_private=is_private))

@@ -12,7 +12,7 @@ from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import SumRequest
-from raflora.common.recipe.defaults import new_defaults
+from raflora.common.recipe.defaults import defaults_of
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.knowledge import FACT_COUNTS
 from raflora.common.reports.preprocessing import Preprocessing
@@ -107,7 +107,7 @@ class HandshakeResult:
     @classmethod
     def by_default(cls, model: ModelRequest) -> HandshakeResult:
         """Return what a check of the data assumes without a coordinator: the defaults of `raflora init`."""
-        usual = new_defaults(model.task)
+        usual = defaults_of(model.task)
         found = cls(0, "", model, usual.batch_size, uses_adapter_muon=usual.optimizer == "muon")
         return replace(found, wants_sums=(FACT_COUNTS,), plans_rounds=True) if model.task == CAUSAL_LM else found
 
@@ -263,7 +263,6 @@ class MaskedTask:
     min_organisations: int
     members: tuple[MaskedMember, ...]
     offers_confirmation: bool = False
-    offers_wide_cores: bool = False
 
 
 @dataclass(frozen=True)

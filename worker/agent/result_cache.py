@@ -41,9 +41,6 @@ class TrainingResult:
     trained: Trained
     update: Blob  # a checksum may stand for its digest
     training: str = ""  # with DP-SGD, the digest of the training's entry in the privacy ledger
-    # The number of layers whose input moments the update holds. None: they were not counted, and include the
-    # token layers (trainer/model/token_layers.py).
-    num_moments: int | None = None
 
 
 def compute_data_stamp(config: WorkerConfig, task: str) -> str:
@@ -97,8 +94,7 @@ def load_result(state_dir: Path, work: str | None, update_path: Path) -> Trainin
         stored = json.loads((state_dir / _FILE).read_bytes())
         if work not in (None, stored["work"]):
             return None
-        newer = stored.get("training", ""), stored.get("num_moments")
-        finished = TrainingResult(Trained(**stored["trained"]), Blob(**stored["update"]), *newer)
+        finished = TrainingResult(Trained(**stored["trained"]), Blob(**stored["update"]), stored.get("training", ""))
         identify = local_blob_of if is_checksum(finished.update.digest) else blob_of
         return finished if identify(update_path) == finished.update else None
     except OSError, ValueError, KeyError, TypeError, AttributeError:

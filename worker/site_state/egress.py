@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from raflora.common.auth.chained_log import Signer, append
+from raflora.worker.migrate import SKETCH
 
 REPORT = "egress.jsonl"
 REFUSALS = "refusals.jsonl"
@@ -24,7 +25,6 @@ PRIVATE = "trained under differential privacy"  # marks an update whose training
 MASKED = "masked: of use in a sum with others alone"  # marks an update sent with secure aggregation
 MASKED_PRIVATE = f"{MASKED}; {PRIVATE}"
 STATISTICS = "statistics"  # the kind of an entry for head statistics
-SKETCH = "sketch"  # the kind of an entry for a basis sketch
 FROM_TRAINING_RECORDS = ("update", STATISTICS, SKETCH)  # the kinds of entries whose values come from them
 OPT_OUT = "opt-out"  # the kind of an entry that counts the persons who are left out; it sends nothing
 CLAIMS_BUDGET = "; claims a privacy budget"  # these two mark a join, so they must not change
@@ -40,7 +40,7 @@ _BOUNDARY = re.compile(rb'\n|(?=\{"attempt": \d+, "digest": ")')
 class EgressEntry:
     """One entry in the egress log. Only updates contain LoRA factors."""
 
-    # "join", "update", "statistics", "sketch", "evaluation", "gain", "retention", "clearance", "failure", "masking"
+    # "join", "update", "statistics", "evaluation", "gain", "retention", "clearance", "failure", "masking"
     # (other secure aggregation messages), or OPT_OUT
     kind: str
     round: int = 0
@@ -56,9 +56,8 @@ class EgressEntry:
     # MASKED_PRIVATE, if one applies. For head statistics, MASKED or which classes are left out.
     words: str = ""
     training: str = ""  # for a DP-SGD update or a noised sum, the digest of its entry in the privacy ledger
-    # For a join, the data summary. For an evaluation, its class counts. For an update or a sketch, the number of layers
-    # whose input moments or sketch it holds. For a gain, the adapter that is kept. For a retention, its counts.
-    # Omitted from the line if empty.
+    # For a join, the data summary. For an evaluation, its class counts. For a gain, the adapter that is kept.
+    # For a retention, its counts. Omitted from the line if empty.
     report: Mapping[str, object] = field(default_factory=dict)
 
 

@@ -53,7 +53,6 @@ from raflora.worker.trainer_protocol import (
     Previewed,
     Request,
     ScoreAnswers,
-    Sketch,
     Train,
     request_from_line,
     to_line,
@@ -205,10 +204,6 @@ def _handler_of(request: Request) -> Callable[[Session, Any], Answer]:
     """Return the function that answers a request on the loaded model. Raises InvalidRequest."""
     from raflora.worker.trainer.handlers import collecting, evaluating, training  # noqa: PLC0415
 
-    if isinstance(request, Sketch) or (isinstance(request, Train) and request.sends_moments):
-        from raflora.worker.trainer.handlers.moments_and_sketches import sketch, train_with_moments  # noqa: PLC0415
-
-        return sketch if isinstance(request, Sketch) else train_with_moments
     if isinstance(request, Collect):
         by_query = {"": collecting.collect_head, LEAKAGE: collecting.collect_leakage}
         return by_query.get(request.query, collecting.collect_sum)

@@ -131,7 +131,6 @@ function about(glance) {
       ["Method", methodAndRank(glance)],
       glance.warm_start && ["Warm start", capital(glance.warm_start)],
       glance.head && ["Head", el("bdi", {}, capital(glance.head))],
-      glance.bases && ["Bases", el("bdi", {}, capital(glance.bases))],
       ["Adapter traffic", `${bytes(glance.bytes_received)} received, ${bytes(glance.bytes_sent)} sent`],
       ["Disk", `${bytes(glance.disk_bytes)} used, ${bytes(glance.disk_free_bytes)} free`],
       ["Coordinator", `${glance.version}, up ${seconds(glance.uptime_seconds)}`],

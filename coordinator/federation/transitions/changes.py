@@ -34,7 +34,9 @@ from raflora.coordinator.federation.rounds import Kind, RoundRecord
 from raflora.coordinator.federation.rules import Rules
 from raflora.coordinator.federation.schedule import LENGTH_SETTINGS, Change, Training
 from raflora.coordinator.federation.state import Phase, State
+from raflora.coordinator.federation.transitions.exchanges import exchange_failed
 from raflora.coordinator.federation.transitions.extension import extended_fraction
+from raflora.coordinator.federation.transitions.masked_rounds import abandon_attempt
 from raflora.coordinator.federation.transitions.sizing import sized_passes
 from raflora.coordinator.federation.workload import rounds_for
 
@@ -80,7 +82,8 @@ def change_rules(state: State, request: ChangeRules, now: float) -> Decision:
     is_edited = rules.num_rounds != state.configured_rounds or passes != _passes_in(state.known_rules)
     if not is_edited:
         rules = replace(rules, num_rounds=before)
-    events: tuple[Event, ...] = (RulesChanged(rules),) if rules != state.rules else ()
+    events = _end_of_earlier_rules(state, now) if rules.is_migrated and not state.known_rules.is_migrated else ()
+    events += (RulesChanged(rules),) if rules != state.rules else ()
     events += _without_stop(state) if is_edited else ()
     if state.finish_at is not None and rules.finish_in_seconds != state.known_rules.finish_in_seconds:
         events += (_end_in(rules.finish_in_seconds, now),)
@@ -96,6 +99,14 @@ def change_rules(state: State, request: ChangeRules, now: float) -> Decision:
         change = Change(state.round, f"from round {number} on: {setting}", training, num_rounds, rules.num_rounds)
         return Outcome.ACCEPTED, (*events, TrainingChanged(change))
     return (Outcome.ACCEPTED, events) if events else NOTHING
+
+
+def _end_of_earlier_rules(state: State, now: float) -> tuple[Event, ...]:
+    """Abort the open round or exchange, whose uploads today's rules cannot merge."""
+    reason = "it began under training rules that an upgrade has removed"
+    if state.exchange is not None:
+        return (exchange_failed(state, reason, now),)
+    return (abandon_attempt(state.known_rules, state.open_training, reason),) if state.open_training else ()
 
 
 def _without_stop(state: State) -> tuple[StopSet, ...]:
@@ -127,9 +138,7 @@ def roll_back(state: State, request: RollBack, now: float) -> Decision:
     if not may_return_to(state, request.number):
         raise InvalidRequest(f"the adapter of round {request.number} may hold data of a site that has been removed")
     if state.exchange is not None:
-        raise InvalidRequest(
-            f"{state.known_rules.exchange_kind.uploads} are being exchanged; roll back once the next round has opened"
-        )
+        raise InvalidRequest("head statistics are being exchanged; roll back once the next round has opened")
     change = rollback_to(state, request.number, _training_after(state, target, request.initial))
     event = RolledBack(replace(change, sentence=f"the operator {change.sentence}"), now, kept=request.kept)
     return Outcome.ACCEPTED, (paused_if_unmasking(state, event),)
@@ -141,9 +150,7 @@ def retrain(state: State, request: Retrain, now: float) -> Decision:
     head = state.head or Head()
     opened = state.open
     if state.exchange is not None:
-        raise InvalidRequest(
-            f"{state.known_rules.exchange_kind.uploads} are being exchanged; try again once the next round has opened"
-        )
+        raise InvalidRequest("head statistics are being exchanged; try again once the next round has opened")
 
     def is_clean(number: int) -> bool:
         return names.isdisjoint({*updates_in(state, number), *state.statistics_in(number)})

@@ -15,7 +15,7 @@ from raflora.coordinator.federation.workload import evaluation_seconds_left
 
 type ProgressTimes = Callable[[str], float]  # when a client last made progress, on the federation's clock
 
-_SAMPLE_SHARE = 0.01  # of the time for all rounds, for the exchange of the bases or for one evaluation
+_SAMPLE_SHARE = 0.01  # of the time for all rounds, for one evaluation
 _MOST_OVERHEAD = 0.5  # of a round's time; a single slow evaluation must not leave the next round without training
 
 
@@ -46,8 +46,7 @@ def may_resume(state: State, opened: OpenRound, assignment: Assignment) -> bool:
     if client.membership is not Membership.LOST or not state.known_rules.max_wait_seconds:
         return False
     rules = state.known_rules
-    is_head = opened.kind is Kind.STATISTICS and not rules.has_data_bases
-    is_resumable = opened.kind is Kind.TRAIN or is_head or bool(rules.epsilon)
+    is_resumable = opened.kind is not Kind.EVALUATE or bool(rules.epsilon)
     is_working = opened.step is MaskedStep.WORK and assignment.lease_token > 0
     has_checkpoint = is_resumable and is_working and (client.heard_at or 0.0) >= opened.opened_at + CHECKPOINT_SECONDS
     is_short = opened.training is not None and bool(opened.training.passes) and opened.training.local_epochs < 1
@@ -57,9 +56,8 @@ def may_resume(state: State, opened: OpenRound, assignment: Assignment) -> bool:
 def time_limit_of(state: State, opened: OpenRound, now: float) -> float:
     """Return the time for a task: for training and its upload, or for a sample. Infinite if nothing is cut short."""
     rules = state.known_rules
-    gives_bases = opened.kind is Kind.STATISTICS and rules.has_data_bases
     is_evaluation = opened.kind is Kind.EVALUATE and not opened.quantity
-    if rules.planning is None or not (gives_bases or is_evaluation):
+    if rules.planning is None or not is_evaluation:
         return upload_by(state, opened) - now
     began_at = state.history[0].opened_at if state.history else opened.opened_at
     share = _SAMPLE_SHARE * (state.finish_at - began_at) if state.finish_at else inf

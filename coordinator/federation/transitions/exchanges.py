@@ -38,8 +38,6 @@ def exchange_before_round(state: State, now: float) -> RoundOpened | ExchangeFai
     was_dropped = head.exchanges and not head.asked  # by a retraining, which may have ended an attempt
     if not rules.exchanges_statistics or head.is_trained or (state.attempt and not was_dropped):
         return None
-    if rules.has_data_bases and head.counted:
-        return None
     has_had_enough = state.freezes_head and head.after_round == state.round and head.in_a_row >= MAX_IN_A_ROW
     if not state.head_query and (rules.head_queries or has_had_enough):
         return None
@@ -47,7 +45,7 @@ def exchange_before_round(state: State, now: float) -> RoundOpened | ExchangeFai
     if shortfall := _shortfall(state, asked):
         if state.freezes_head and not state.head_query:
             return None
-        return exchange_failed(state, f"{shortfall} {rules.exchange_kind.uploads}", now)
+        return exchange_failed(state, f"{shortfall} head statistics", now)
     cohort = tuple((client.client_id, client.rank) for client in asked)
     return RoundOpened(Kind.STATISTICS, EXCHANGE, head.exchanges + 1, now, now + rules.round_deadline_seconds, cohort)
 
@@ -127,7 +125,7 @@ def _shortfall_of_step(state: State, opened: OpenRound) -> str:
     if opened.tally.done and not state.known_rules.masks_updates:
         return ""
     done = (state.clients[a.client_id] for a in opened.assignments if a.is_done and not a.is_failed)
-    return _shortfall(state, done, f"sent {state.known_rules.exchange_kind.uploads}")
+    return _shortfall(state, done, "sent head statistics")
 
 
 def _waits_for_the_lost(state: State, opened: OpenRound) -> bool:

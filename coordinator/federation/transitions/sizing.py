@@ -11,7 +11,7 @@ from raflora.common.recipe.run_length import (
     rate_limit,
     repeats_per_pass,
 )
-from raflora.common.recipe.versions import FIRST
+from raflora.common.recipe.versions import FOURTH
 from raflora.coordinator.federation.events import TrainingChanged
 from raflora.coordinator.federation.rules import Planning, Rules
 from raflora.coordinator.federation.schedule import Training
@@ -27,7 +27,7 @@ def sized(training: Training, rules: Rules, records: Sequence[int], lowest_rank:
         return training
     passes = training.passes
     if not planning.trains_until_learned:
-        factor = factor_without_momentum(FIRST, records)
+        factor = factor_without_momentum(FOURTH, records)
         passes += round(passes * (factor - 1))
     elif training.learning_rate != USUAL_LEARNING_RATE:
         factor = 1.0  # the operator has chosen the rate

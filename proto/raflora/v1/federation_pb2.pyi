@@ -538,18 +538,16 @@ class ReplicaPatch(_message.Message):
     def __init__(self, base_digest: _Optional[str] = ..., digest: _Optional[str] = ...) -> None: ...
 
 class MaskedTask(_message.Message):
-    __slots__ = ("step", "min_organisations", "members", "offers_confirmation", "offers_wide_cores")
+    __slots__ = ("step", "min_organisations", "members", "offers_confirmation")
     STEP_FIELD_NUMBER: _ClassVar[int]
     MIN_ORGANISATIONS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     OFFERS_CONFIRMATION_FIELD_NUMBER: _ClassVar[int]
-    OFFERS_WIDE_CORES_FIELD_NUMBER: _ClassVar[int]
     step: MaskedStep
     min_organisations: int
     members: _containers.RepeatedCompositeFieldContainer[MaskedMember]
     offers_confirmation: bool
-    offers_wide_cores: bool
-    def __init__(self, step: _Optional[_Union[MaskedStep, str]] = ..., min_organisations: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MaskedMember, _Mapping]]] = ..., offers_confirmation: bool = ..., offers_wide_cores: bool = ...) -> None: ...
+    def __init__(self, step: _Optional[_Union[MaskedStep, str]] = ..., min_organisations: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MaskedMember, _Mapping]]] = ..., offers_confirmation: bool = ...) -> None: ...
 
 class MaskedMember(_message.Message):
     __slots__ = ("client_id", "lora_rank", "keys", "sealed", "has_arrived", "confirmation")
@@ -594,7 +592,7 @@ class BlobReference(_message.Message):
     def __init__(self, digest: _Optional[str] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class TrainingPlan(_message.Message):
-    __slots__ = ("learning_rate", "local_steps", "local_epochs", "batch_size", "weight_decay", "max_grad_norm", "warmup_steps", "seed", "freezes_lora_a", "lora_dropout", "freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "uses_moments", "epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon", "freezes_token_layers", "skips_rounds", "has_step_weights", "balances_sites", "uses_replay")
+    __slots__ = ("learning_rate", "local_steps", "local_epochs", "batch_size", "weight_decay", "max_grad_norm", "warmup_steps", "seed", "freezes_lora_a", "lora_dropout", "freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon", "freezes_token_layers", "skips_rounds", "has_step_weights", "balances_sites", "uses_replay")
     LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
     LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     LOCAL_EPOCHS_FIELD_NUMBER: _ClassVar[int]
@@ -610,7 +608,6 @@ class TrainingPlan(_message.Message):
     SKEW_FACTOR_FIELD_NUMBER: _ClassVar[int]
     CORRECTS_DRIFT_FIELD_NUMBER: _ClassVar[int]
     RECIPE_NAME_FIELD_NUMBER: _ClassVar[int]
-    USES_MOMENTS_FIELD_NUMBER: _ClassVar[int]
     EPOCH_PARTS_FIELD_NUMBER: _ClassVar[int]
     PART_NUMBER_FIELD_NUMBER: _ClassVar[int]
     OMITS_STEP_WEIGHTS_FIELD_NUMBER: _ClassVar[int]
@@ -635,7 +632,6 @@ class TrainingPlan(_message.Message):
     skew_factor: float
     corrects_drift: bool
     recipe_name: str
-    uses_moments: bool
     epoch_parts: int
     part_number: int
     omits_step_weights: bool
@@ -645,7 +641,7 @@ class TrainingPlan(_message.Message):
     has_step_weights: bool
     balances_sites: bool
     uses_replay: bool
-    def __init__(self, learning_rate: _Optional[float] = ..., local_steps: _Optional[int] = ..., local_epochs: _Optional[float] = ..., batch_size: _Optional[int] = ..., weight_decay: _Optional[float] = ..., max_grad_norm: _Optional[float] = ..., warmup_steps: _Optional[int] = ..., seed: _Optional[int] = ..., freezes_lora_a: bool = ..., lora_dropout: _Optional[float] = ..., freezes_head: bool = ..., muon_step: _Optional[float] = ..., skew_factor: _Optional[float] = ..., corrects_drift: bool = ..., recipe_name: _Optional[str] = ..., uses_moments: bool = ..., epoch_parts: _Optional[int] = ..., part_number: _Optional[int] = ..., omits_step_weights: bool = ..., uses_adapter_muon: bool = ..., freezes_token_layers: bool = ..., skips_rounds: bool = ..., has_step_weights: bool = ..., balances_sites: bool = ..., uses_replay: bool = ...) -> None: ...
+    def __init__(self, learning_rate: _Optional[float] = ..., local_steps: _Optional[int] = ..., local_epochs: _Optional[float] = ..., batch_size: _Optional[int] = ..., weight_decay: _Optional[float] = ..., max_grad_norm: _Optional[float] = ..., warmup_steps: _Optional[int] = ..., seed: _Optional[int] = ..., freezes_lora_a: bool = ..., lora_dropout: _Optional[float] = ..., freezes_head: bool = ..., muon_step: _Optional[float] = ..., skew_factor: _Optional[float] = ..., corrects_drift: bool = ..., recipe_name: _Optional[str] = ..., epoch_parts: _Optional[int] = ..., part_number: _Optional[int] = ..., omits_step_weights: bool = ..., uses_adapter_muon: bool = ..., freezes_token_layers: bool = ..., skips_rounds: bool = ..., has_step_weights: bool = ..., balances_sites: bool = ..., uses_replay: bool = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
     __slots__ = ("client_id", "enrol_key", "lease_token", "progress", "session")

@@ -252,21 +252,20 @@ def check_masked_task(
     min_organisations: int,
     num_examples: int,
     *,
-    exchanged: str = "head statistics",
     has_cursor: bool = False,
 ) -> None:
     """Raise PolicyRefused if the task would reveal more than a secure sum over `min_organisations` organizations.
 
-    `exchanged` names the values of a statistics task. With a cursor, a site trains at least a whole block,
+    With a cursor, a site trains at least a whole block,
     however short the round is.
     """
     found = 0 if task.masked is None else task.masked.min_organisations
     is_statistics = task.kind is TaskKind.STATISTICS
     if is_statistics and task.masked is not None and not min_organisations:
         # A secure sum includes the smallest classes, and this one could consist of this site alone.
-        raise PolicyRefused(f"site policy: masked {exchanged} are requested, but this worker joined without masks")
+        raise PolicyRefused("site policy: masked head statistics are requested, but this worker joined without masks")
     if task.kind is not TaskKind.EVALUATE and found < min_organisations:
-        unmasked = f"{exchanged} that are not masked" if is_statistics else "an update that is not masked"
+        unmasked = "head statistics that are not masked" if is_statistics else "an update that is not masked"
         asked = f"a sum of {found} organizations" if found else unmasked
         raise PolicyRefused(
             f"site policy: round {task.round} asks for {asked}; this worker joined for secure aggregation with sums of "

@@ -8,10 +8,11 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from raflora.common.reports.quantities import INPUT_MOMENTS, QUANTITIES
+from raflora.common.reports.quantities import QUANTITIES
 from raflora.worker.agent.privacy.accounting import MIN_NOISE, compute_epsilon
 from raflora.worker.agent.privacy.ledger import FILE, LedgerEntry, entries_for_split, entries_in, ledger_file
 from raflora.worker.agent.privacy.units import PrivacyUnit
+from raflora.worker.migrate import INPUT_MOMENTS, SKETCH
 from raflora.worker.policy_config import PrivacyPolicy
 from raflora.worker.readers.rows import DataError
 from raflora.worker.site_state import egress
@@ -144,8 +145,8 @@ def _summarize_egress(state_dir: Path) -> EgressSummary:
         unreadable_lines=unreadable,
         head_statistics=len(statistics),
         masked_head_statistics=sum(words == egress.MASKED for words in statistics.values()),
-        basis_sketches=len({entry["digest"] for entry in entries if entry["kind"] == egress.SKETCH}),
-        updates_with_moments=sum(INPUT_MOMENTS.name in entry.get("report", ()) for entry in updates),
+        basis_sketches=len({entry["digest"] for entry in entries if entry["kind"] == SKETCH}),
+        updates_with_moments=sum(INPUT_MOMENTS in entry.get("report", ()) for entry in updates),
         class_counts=sum("confusion" in entry.get("report", ()) for entry in entries),
         data_summaries=sum(bool(entry.get("report", {}).get("num_records")) for entry in entries),
         other_sums=tuple(

@@ -6,7 +6,7 @@ The calls block and never contact the coordinator. docs/reference/protocol.md de
 import json
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
@@ -14,18 +14,15 @@ from pathlib import Path
 import structlog
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.reports.quantities import INPUT_MOMENTS
 from raflora.common.secure_aggregation.crypto import public_of
 from raflora.common.secure_aggregation.messages import (
     BALANCES_SITES,
     CONFIRMS,
     FREEZES_TOKEN_LAYERS,
-    HAS_MOMENTS,
     HAS_STEP_WEIGHTS,
-    KNOWS_MOMENTS,
     KNOWS_TOKEN_LAYERS,
-    KNOWS_WIDE_CORES,
     NEEDS_CONFIRMATION,
+    OMITS_STEP_WEIGHTS,
     Offer,
     member_of,
     read_offer,
@@ -34,12 +31,8 @@ from raflora.common.secure_aggregation.quantization import MAX_MEMBERS, Numbers
 from raflora.common.secure_aggregation.report_roster import report_attempt, report_roster
 from raflora.common.secure_aggregation.roster import Attempt, Roster
 from raflora.common.secure_aggregation.signatures import has_confirmed, sign_arrivals, sign_offer, signer_of
-from raflora.common.secure_aggregation.training_roster import (
-    exchange_roster,
-    training_roster,
-    with_narrow_words,
-)
-from raflora.common.secure_aggregation.wide_sum import statistics_attempt
+from raflora.common.secure_aggregation.training_roster import training_roster, with_narrow_words
+from raflora.common.secure_aggregation.wide_sum import statistics_attempt, statistics_roster
 from raflora.common.system.digests import digest_of_file
 from raflora.common.transport.channel import Pem
 from raflora.worker.agent.guard import policy
@@ -56,6 +49,7 @@ from raflora.worker.agent.secure_aggregation.secrets import (
 )
 from raflora.worker.agent.secure_aggregation.shared_noise import check_distinct_keys
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining, masked_wide_words, write_vector
+from raflora.worker.migrate import RETIRED_OF_MUON_PLAN
 from raflora.worker.policy_config import SitePolicy
 
 _VECTOR = "masked-update"
@@ -72,7 +66,7 @@ _COMPARED: tuple[str, ...] = (
 _COMPARED += ("warmup_steps", "freezes_lora_A", "lora_dropout")
 # Without core matrices, none of these can isolate a site: a frozen head is replaced by noise (vector.py).
 _COMPARED_WITH_CORES = ("freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name")
-_COMPARED_WITH_MUON = ("uses_moments", "epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon")
+_COMPARED_WITH_MUON = ("epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon")
 
 log = structlog.get_logger()
 
@@ -88,8 +82,6 @@ class Participant:
     task: Task
     asked: MaskedTask
     has_cores: bool = False  # the federation trains core matrices with the slices
-    bases_rank: int = 0  # as in `exchange_roster`
-    offered: Mapping[str, bool] = field(default_factory=dict)  # as in JoinTerms
     holdings: str = ""  # in an evaluation, the parts that this site offers after its plan
     clock: Callable[[], float] = time.time  # for the dates of the members' certificates
     freezes_token_layers: bool = False
@@ -113,6 +105,7 @@ class Participant:
             has_muon = task.kind is TaskKind.TRAIN and task.plan.uses_adapter_muon
             names = _COMPARED + _COMPARED_WITH_CORES * (self.has_cores or has_muon) + _COMPARED_WITH_MUON * has_muon
             received = {name: getattr(task.plan, name) for name in names}
+            received |= RETIRED_OF_MUON_PLAN if has_muon else {}
         received |= {"max_change": task.max_change, "discarded": task.discarded_rounds} if self.has_cores else {}
         received |= {} if task.continues_round is None else {"continues": True, "discarded": task.discarded_rounds}
         received |= {"skips": True} if task.kind is TaskKind.TRAIN and task.plan.skips_rounds else {}
@@ -134,9 +127,7 @@ class Participant:
         keys = public_of(kept.channel_key), public_of(kept.mask_key)
         plan = self.plan + self.holdings
         is_training = self.task.kind is TaskKind.TRAIN
-        has_moments = self.offered.get(INPUT_MOMENTS.name) if self.task.sum_request is None else None
-        if is_training and (has_moments is not None or self.task.plan.omits_step_weights):
-            plan += KNOWS_MOMENTS + HAS_MOMENTS * bool(has_moments) + KNOWS_WIDE_CORES * self.asked.offers_wide_cores
+        plan += OMITS_STEP_WEIGHTS * (is_training and self.task.plan.omits_step_weights)
         if is_training and self.task.sum_request is None:
             plan += KNOWS_TOKEN_LAYERS * (self.token_layers is not None)
             plan += FREEZES_TOKEN_LAYERS * self.freezes_token_layers
@@ -168,8 +159,7 @@ class Participant:
         target = self.state_dir / _VECTOR
         if self.task.kind is TaskKind.TRAIN:
             trained = replace(trained, omitted_modules=self._omitted_token_layers())
-            # After an upgrade, the same changes may be rounded to other words. A stored vector of a sketch is never
-            # reused, because it may hold token layers.
+            # After an upgrade, the same changes may be rounded to other words.
             if kept.vector and target.exists() and digest_of_file(target) == kept.vector:
                 return target
         if write_vector(target, trained, kept, self.roster, frozenset(self._sealed)):
@@ -269,7 +259,7 @@ class Participant:
         if self.task.kind is TaskKind.EVALUATE:
             return report_roster(self.attempt, members, plans, self.asked.min_organisations)
         if self.task.kind is TaskKind.STATISTICS or self.task.sum_request is not None:
-            return exchange_roster(self.attempt, members, self.asked.min_organisations, self.bases_rank)
+            return statistics_roster(self.attempt, members, self.asked.min_organisations)
         fewest = self.asked.min_organisations
         roster = training_roster(self.attempt, members, self.task.plan, fewest, has_cores=self.has_cores)
         return with_narrow_words(roster, self.task.transfer.change_bounds if self.task.transfer else ())

@@ -26,8 +26,7 @@ from raflora.common.secure_aggregation.crypto import MaskStream
 from raflora.common.secure_aggregation.narrow_words import to_narrow_words
 from raflora.common.secure_aggregation.quantization import WORD_BYTES, Numbers, Words, to_words
 from raflora.common.secure_aggregation.roster import Roster
-from raflora.common.secure_aggregation.training_roster import core_sum_of
-from raflora.common.secure_aggregation.vectors import METERS, segment_words, tensors_in_order, wide_core_bytes
+from raflora.common.secure_aggregation.vectors import METERS, segment_words
 from raflora.common.secure_aggregation.wide_sum import to_wide_words
 from raflora.common.system.threads import in_threads, single_threaded_blas
 from raflora.worker.agent.secure_aggregation.secrets import Secrets, masks_of
@@ -53,20 +52,12 @@ class KeptTraining:
     @cached_property
     def spec(self) -> AdapterSpec:
         """The spec of what was trained: the slice and its core matrices."""
-        spec = (self.update_layout or self.layout).spec
-        trained = self.cores | {tensor.name for tensor in self.layout.spec.tensors}
-        return AdapterSpec(spec.modules, tuple(tensor for tensor in spec.tensors if tensor.name in trained))
-
-    @cached_property
-    def core_rank(self) -> int:
-        """The rank of the core matrices that were trained with the slice, or 0."""
-        return next((tensor.shape[0] for tensor in self.spec.tensors if tensor.name in self.cores), 0)
+        return (self.update_layout or self.layout).spec
 
     @cached_property
     def cores(self) -> frozenset[str]:
         """The names of the core matrices that were trained with the slice."""
-        spec = (self.update_layout or self.layout).spec
-        return slice_core_names((m.name for m in spec.modules), (t.name for t in spec.tensors))
+        return slice_core_names((m.name for m in self.spec.modules), (t.name for t in self.spec.tensors))
 
 
 class _Changes:
@@ -143,8 +134,6 @@ class QuantizedUpdate:
 
     def __init__(self, trained: KeptTraining, roster: Roster, client_id: str) -> None:
         self.segments = roster.segments[: roster.segments_of(roster.member(client_id))]
-        self._cores = core_sum_of(roster, trained.spec)
-        self.spec = self._cores.spec
         self._trained = trained
         self._roster = roster
         self._client_id = client_id
@@ -157,7 +146,7 @@ class QuantizedUpdate:
         """Yield each piece's segment, the name of its tensor unless it is a factor, and its words. Call this once."""
         trained = self._trained
         roster = self._roster
-        for tensor in tensors_in_order(self.spec, trained.cores if roster.has_wide_cores else ()):
+        for tensor in trained.spec.tensors:
             yield 0, tensor.name, self._tensor_words(tensor.name)
         self._count += trained.layout.rank * trained.spec.per_rank
         for pieces in _by_module(self._narrow_words if roster.change_bounds else self._factor_words, trained.layout):
@@ -196,16 +185,14 @@ class QuantizedUpdate:
 
     def _tensor_words(self, name: str) -> Words:
         roster = self._roster
-        changes = self._changes
-        if name not in self._cores.names:
-            return self._words(changes.of_tensor(name), self._weights[0], roster.limit)
-        values = self._cores.summand(name, changes.of_tensor, changes.ended).reshape(-1)
-        limit, refinement = self._cores.range_of(name)
-        if name in self._trained.cores:
-            self._count_clipped(values, limit)
+        values = self._changes.of_tensor(name).reshape(-1)
+        if name not in self._trained.cores:
+            return self._words(values, self._weights[0], roster.limit)
+        limit = roster.core_limit * layer_factor(name)
+        self._count_clipped(values, limit)
         weight = roster.core_weights[self._client_id]
         dither = f"{self._client_id}/{roster.attempt.round}/{name}"  # their range is far above their typical value
-        return to_words(values, weight, limit=limit, members=len(roster.members), dither=dither, refinement=refinement)
+        return to_words(values, weight, limit=limit, members=len(roster.members), dither=dither)
 
     def _words(self, changes: Numbers, weight: float, limit: float) -> Words:
         self._count_clipped(changes, limit)
@@ -221,8 +208,7 @@ def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Ros
     update = QuantizedUpdate(trained, roster, kept.client_id)
     masks = [masks_of(kept, roster, sharers, place) for place in range(len(update.segments))]
     is_narrow = bool(roster.change_bounds)
-    sizes = [segment_words(update.spec, bounds, is_narrow=is_narrow) * WORD_BYTES for bounds in update.segments]
-    sizes[0] += wide_core_bytes(update.spec, trained.core_rank) * roster.has_wide_cores
+    sizes = [segment_words(trained.spec, bounds, is_narrow=is_narrow) * WORD_BYTES for bounds in update.segments]
     ends = [sum(sizes[:place]) for place in range(len(sizes))]  # each segment's next write offset
     # A frozen head's sum would otherwise be the head update of a site that was told to train it. Nobody
     # can remove this noise, because the channel key is the only secret that is never shared.

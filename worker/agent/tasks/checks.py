@@ -46,7 +46,6 @@ async def check_policy(site: TaskContext, protection: Protection) -> None:
             task,
             terms.min_organisations,
             site.num_reported_examples,
-            exchanged=terms.exchanged,
             has_cursor=site.has_cursor,
         )
 
@@ -81,7 +80,7 @@ def _check_offered(site: TaskContext) -> None:
     """Raise PolicyRefused or TaskFailed if the task asks for values that the site did not offer when it joined."""
     task = site.task
     terms = site.terms
-    if task.kind is TaskKind.STATISTICS and not terms.exchanged:
+    if task.kind is TaskKind.STATISTICS and terms.statistics_layer is None:
         raise PolicyRefused("site policy: statistics are requested, but this site does not send any")
     if task.kind is not TaskKind.EVALUATE:
         return
@@ -97,7 +96,7 @@ def _replica_bytes(site: TaskContext) -> int:
     terms = site.terms
     if task.transfer is None:
         return 0
-    if task.lora_rank > terms.global_rank or not terms.allows_replicas:
+    if task.lora_rank > terms.global_rank or terms.trains_core:
         raise AdapterMismatch(f"round {task.round}: the task has a replica, which this federation's terms rule out")
     return site.replicas.layout.size_bytes
 

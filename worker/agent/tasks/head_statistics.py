@@ -22,19 +22,6 @@ MAX_DISTINCT = 3  # per federation; a coordinator that varies the frozen layers 
 log = structlog.get_logger()
 
 
-def check_distinct(site: TaskContext, path: Path, kind: str, what: str) -> str:
-    """Raise PolicyRefused if this file would be one too many of its kind. Blocking.
-
-    Returns the words with which its egress entry must end, so that it is counted.
-    """
-    federation = f"manifest {site.terms.manifest_digest[:12]}"
-    entries, _ = egress.read_entries(site.state_dir)
-    sent = {entry["digest"] for entry in entries if entry["kind"] == kind and entry["words"].endswith(federation)}
-    if len(sent | {blob_of(path).digest}) > MAX_DISTINCT:
-        raise PolicyRefused(f"site policy: this site has already sent {MAX_DISTINCT} different {what}")
-    return federation
-
-
 class HeadStatistics(UploadKind):
     """An exchange of head statistics."""
 
@@ -56,7 +43,7 @@ class HeadStatistics(UploadKind):
         site = self._site
         fewest = site.policy.min_class_records
         await self._collect(fewest)
-        federation = await asyncio.to_thread(check_distinct, site, self._path, egress.STATISTICS, "head statistics")
+        federation = await asyncio.to_thread(self._check_distinct)
         return self._path, self._describe("float32", f"without classes of fewer than {fewest} records; {federation}")
 
     async def compute_summand(self) -> Summand:
@@ -84,6 +71,15 @@ class HeadStatistics(UploadKind):
             log.info("collecting head statistics", examples=site.terms.num_examples)
             await trainer.collect(Collect(given, str(self._path), min_records, checkpoint_dir=folder), site.on_progress)
         site.worker.meter.done(site.task)
+
+    def _check_distinct(self) -> str:
+        """Raise PolicyRefused for one file too many. Return the words that end its egress entry, so that it counts."""
+        federation = f"manifest {self._site.terms.manifest_digest[:12]}"
+        entries, _ = egress.read_entries(self._site.state_dir)
+        sent = {e["digest"] for e in entries if e["kind"] == egress.STATISTICS and e["words"].endswith(federation)}
+        if len(sent | {blob_of(self._path).digest}) > MAX_DISTINCT:
+            raise PolicyRefused(f"site policy: this site has already sent {MAX_DISTINCT} different head statistics")
+        return federation
 
     def _describe(self, dtype: str, words: str) -> Description:
         entry = egress.EgressEntry(

@@ -27,8 +27,6 @@ from raflora.worker.agent.tasks.evaluation import SliceEvaluation
 from raflora.worker.agent.tasks.head_statistics import HeadStatistics
 from raflora.worker.agent.tasks.kinds import ReportKind, UploadKind
 from raflora.worker.agent.tasks.leakage import LeakageTest
-from raflora.worker.agent.tasks.moments_and_sketches.basis_sketch import BasisSketch
-from raflora.worker.agent.tasks.moments_and_sketches.training import TrainingWithMoments
 from raflora.worker.agent.tasks.senders import (
     NoisedSender,
     PlainSender,
@@ -85,10 +83,9 @@ class TaskRunner:
         task = self._site.task
         match task.kind:
             case TaskKind.TRAIN:
-                kind = TrainingWithMoments if self._site.terms.sends_moments else Training
-                return kind(self._site, self._pay_for_training)
+                return Training(self._site, self._pay_for_training)
             case TaskKind.STATISTICS:
-                return BasisSketch(self._site) if self._site.terms.gives_bases else HeadStatistics(self._site)
+                return HeadStatistics(self._site)
             case TaskKind.EVALUATE:
                 return _REQUESTED_KINDS.get(task.evaluation.method, SliceEvaluation)(self._site)
 

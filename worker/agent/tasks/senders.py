@@ -319,8 +319,6 @@ def _participant[Member: Participant](site: TaskContext, kind: type[Member]) -> 
         task=site.task,
         asked=_masked_task(site),
         has_cores=has_cores,
-        bases_rank=site.terms.global_rank if site.terms.gives_bases and site.task.kind is TaskKind.STATISTICS else 0,
-        offered=site.terms.offered,
         freezes_token_layers=site.terms.freezes_token_layers,
         token_layers=site.terms.token_layers,
     )

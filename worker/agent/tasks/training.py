@@ -23,7 +23,6 @@ from raflora.common.recipe.step_size import muon_reach
 from raflora.common.recipe.update_weight import update_weight
 from raflora.common.secure_aggregation.quantization import usual_change
 from raflora.common.secure_aggregation.training_roster import steps_in
-from raflora.common.secure_aggregation.vectors import wide_core_bytes
 from raflora.common.system.failpoints import reach
 from raflora.worker.agent.change_store import ChangeStore
 from raflora.worker.agent.drift_store import DriftStore
@@ -59,8 +58,6 @@ log = structlog.get_logger()
 class Training(UploadKind):
     """A round's training. With DP-SGD the trainer adds the noise, so `pay` is called just before it starts."""
 
-    _WORK_MARK = ""  # tells the cached results and checkpoints of a subclass apart
-
     def __init__(self, site: TaskContext, pay: PayForTraining) -> None:
         self._site = site
         self._pay = pay
@@ -77,8 +74,7 @@ class Training(UploadKind):
         site = self._site
         if site.task.transfer is not None and site.task.masked is None:
             return ChangeLayout(site.update_layout).size_bytes
-        may_be_wide = site.task.masked is not None and site.task.masked.offers_wide_cores
-        return site.update_layout.size_bytes + wide_core_bytes(site.terms.spec, site.terms.global_rank) * may_be_wide
+        return site.update_layout.size_bytes
 
     async def compute(self) -> tuple[Path, Description]:
         """See UploadKind."""
@@ -168,8 +164,7 @@ class Training(UploadKind):
         site = self._site
         task = site.task
         cursor = await asyncio.to_thread(self._cursor)
-        stamp = site.terms.data_stamp + self._WORK_MARK
-        work = work_digest(replace(task, plan=self._allowed_plan), f"{stamp}{cursor or ''}")
+        work = work_digest(replace(task, plan=self._allowed_plan), f"{site.terms.data_stamp}{cursor or ''}")
         if site.terms.data_stamp:
             cached = await asyncio.to_thread(self._load_result, work)
             if cached is not None and (cached.trained.is_private or site.policy.privacy is None):

@@ -1,6 +1,5 @@
 """The Train request: one round, or one stage of a site's personalization."""
 
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -27,11 +26,9 @@ from raflora.worker.trainer_protocol import Train, Trained
 
 _WHAT_TO_CHECK = "check that the data contains something to learn (labels, answers within max_length)"
 
-type SliceTraining = Callable[..., tuple[Adapter, WorkOutcome]]  # with the arguments of `train_slice`
 
-
-def train_update(session: Session, request: Train, trains: SliceTraining = train_slice) -> Trained:
-    """Train the request's slice with `trains`, and write the update."""
+def train_update(session: Session, request: Train) -> Trained:
+    """Train the request's slice and write the update."""
     if session.config.evaluator:
         raise InvalidRequest("trainer: Train, but this worker is an evaluator and holds no training data")
     session.write_warm_conversations()
@@ -62,7 +59,7 @@ def train_update(session: Session, request: Train, trains: SliceTraining = train
         task = _slice_task(request, session)
         with momentum_in(request.momentum, writes=session.group.is_first) as kept:
             attempt = replace(options, memory_batch=micro_batch, momentum=kept)
-            return *trains(session.model, task, train, report=progress, options=attempt), micro_batch
+            return *train_slice(session.model, task, train, report=progress, options=attempt), micro_batch
 
     try:
         update, outcome, micro_batch = session.fit(

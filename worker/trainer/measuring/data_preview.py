@@ -19,7 +19,7 @@ from raflora.worker.trainer.data_loading import site_examples
 from raflora.worker.trainer.model.base_model import device_of, resolve_folder
 from raflora.worker.trainer.model.precision import with_gpu_dtype
 from raflora.worker.trainer.model.preprocessing import with_chat_default
-from raflora.worker.trainer.model.shapes import _on_meta, parameters_per_rank, shapes_of
+from raflora.worker.trainer.model.shapes import _on_meta, shapes_of
 from raflora.worker.trainer.progress import memory_bytes
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import length_limit, tokenizer_in
@@ -66,7 +66,6 @@ def preview_site(config: WorkerConfig, order: ModelOrder, copy_folder: str = PRE
         data.opt_outs,
         notes,
         _marked(data.shown),
-        per_rank=parameters_per_rank(model, order),
         prompt_format=used.prompt_format if used else "",
         identifiers=data.identifiers,
         teaches=data.teaches,

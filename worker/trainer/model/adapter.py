@@ -345,7 +345,7 @@ def _add_frozen_part(
     name = model.adapter_name
     to = model.device, computing_dtype(model.live)
     if has_extra_core:
-        core_beside = partial(CoreBeside, adapter_name=name, to=to, is_token_layer=model.is_token_layer)
+        core_beside = partial(CoreBeside, adapter_name=name, to=to)
         for key, own in adapter.modules.items():
             model.remainder.append(core_beside(key, layers[key], own, remainder.get(key)))
         set_drift(layers, drift)

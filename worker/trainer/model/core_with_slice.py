@@ -4,9 +4,8 @@ Only K is trained. U and V are the directions of the full global adapter as the 
 and of the frozen remainder, which is computed by the same products. They stay fixed while the slice is trained.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, Protocol, cast
 
 import numpy as np
@@ -22,8 +21,6 @@ from raflora.common.recipe.versions import Recipe
 from raflora.worker.trainer.model.remainder import DeviceAndDtype, add_product, to_tensor
 
 _PLACE = "beside"  # the name of the submodule on the PEFT layer
-
-type InputObserver = Callable[[torch.Tensor, torch.Tensor], None]  # of a core's input and its output's gradient
 
 
 class Removable(Protocol):
@@ -52,7 +49,6 @@ class CoreBeside:
         *,
         adapter_name: str,
         to: DeviceAndDtype,
-        is_token_layer: Callable[[str], bool],
     ) -> None:
         """Attach the core matrix to `layer`. `own` is the rank slice, and `rest` is its remainder."""
         full = with_remainder(own, rest)
@@ -63,8 +59,6 @@ class CoreBeside:
         self.layer = layer
         self.adapter_name = adapter_name
         self.strengths = to_tensor(np.diag(strengths), to)  # of the remainder
-        self._is_token_layer = is_token_layer
-        self._observe: InputObserver | None = None
         self.parameter = place_core(layer, units.rank, to[0])
         self._core: _Core = getattr(layer, _PLACE)
         self.bases = to_tensor(units.lora_A, to), to_tensor(units.lora_B, to)
@@ -85,15 +79,6 @@ class CoreBeside:
     @bases.setter
     def bases(self, bases: tuple[torch.Tensor, torch.Tensor]) -> None:
         self._core.bases = bases
-
-    @property
-    def is_observed(self) -> bool:
-        """Whether a function reads the core's inputs."""
-        return self._observe is not None
-
-    def observe_inputs(self, observe: InputObserver) -> None:
-        """Call this function in every backward pass, but never in a token layer, whose inputs would list the tokens."""
-        self._observe = None if self._is_token_layer(self.name) else observe
 
     def remove(self) -> None:
         """Remove the forward hook. The parameter stays, because a custom script's optimizer may refer to it."""
@@ -120,10 +105,7 @@ class CoreBeside:
             self.strengths = self.strengths.to(device)
             self.bases = self.bases[0].to(device), self.bases[1].to(device)
         into, out = self.bases
-        shared = functional.linear(inputs[0].to(into.dtype), into)
-        hidden = self._mixed(shared)
-        if self._observe is not None and hidden.requires_grad:
-            hidden.register_hook(partial(self._observe, shared.detach()))  # type: ignore[no-untyped-call]
+        hidden = self._mixed(functional.linear(inputs[0].to(into.dtype), into))
         return add_product(output, hidden, out)
 
     def _mixed(self, shared: torch.Tensor) -> torch.Tensor:

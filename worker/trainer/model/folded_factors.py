@@ -60,7 +60,7 @@ def folded_factors(model: AdaptedModel, *, is_sharded: bool = False) -> Iterator
 
 def _can_fold(core: CoreBeside) -> bool:
     has_dropout = not isinstance(core.layer.lora_dropout[core.adapter_name], nn.Identity)
-    return type(core.layer).__name__ in _CALL_VARIANTS and not has_dropout and not core.is_observed
+    return type(core.layer).__name__ in _CALL_VARIANTS and not has_dropout
 
 
 def _parameters_of(core: CoreBeside) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
@@ -90,7 +90,7 @@ class _Stack:
 
     def _pair(self, into: torch.Tensor, out: torch.Tensor, *, is_trained: bool) -> _Pair:
         def leaf_for(side: torch.Tensor, *, is_folded: bool) -> torch.Tensor:
-            # Between bases from the data, the core's gradient is the first to overflow in float16.
+            # The core's gradient is the first to overflow in float16.
             dtype = torch.float32 if is_folded and side.dtype == torch.float16 else side.dtype
             shape = side.shape if is_folded else side[: self._rank].shape
             return side.new_empty((), dtype=dtype).expand(shape).requires_grad_(is_trained)

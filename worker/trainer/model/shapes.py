@@ -14,7 +14,6 @@ from huggingface_hub.errors import HFValidationError
 from torch import nn
 from transformers import AutoConfig
 
-from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.target_range import output_names
 from raflora.common.tasks import first_with_model_of
@@ -52,14 +51,6 @@ def shapes_of(config: ModelConfig, order: ModelOrder) -> Shapes:
         for name, parameter in base.get_submodule(head).named_parameters()
     )
     return Shapes(AdapterSpec(modules, tensors), base_facts(base, order.task), expert_share(base))
-
-
-def parameters_per_rank(base: Any, order: ModelOrder) -> int:
-    """Return the number of LoRA parameters per rank, or 0 if the targets do not fit, which loading reports."""
-    try:
-        return sum(sum(_sides_of(base.get_submodule(name))) for name in resolve_targets(base, order))
-    except RafloraError:
-        return 0
 
 
 def head_of(config: ModelConfig, order: ModelOrder) -> tuple[str, ...]:

@@ -5,24 +5,16 @@ fast as the strong ones. common/recipe/step_size.py has its size. The slope ther
 for the gradient G and the orthogonalized momentum O: the fall of the loss per unit step.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.families import layer_factor
-from raflora.common.recipe.step_size import StepFactors, max_slope, scheduled_factors, step_size
-from raflora.worker.trainer.checkpoint_files import Resumable
+from raflora.common.recipe.step_size import StepFactors, scheduled_factors, step_size
 from raflora.worker.trainer.optim.muon import orthogonalized
-
-
-class Whitening(Resumable, Protocol):
-    """A source of matrices by which Muon multiplies each core's momentum, before and after it orthogonalizes it."""
-
-    def for_next_step(self, cores: Sequence[torch.Tensor], is_finite: torch.Tensor) -> torch.Tensor:
-        """Return [cores, rank, rank]."""
 
 
 @dataclass(frozen=True)
@@ -45,13 +37,7 @@ class Damping:
 class CoreMuon(torch.optim.Optimizer):
     """Muon with Nesterov momentum and a bounded slope, for square matrices of one size."""
 
-    def __init__(
-        self,
-        cores: Mapping[str, torch.Tensor],
-        plan: TrainingPlan,
-        damping: Damping,
-        whitening: Whitening | None = None,
-    ) -> None:
+    def __init__(self, cores: Mapping[str, torch.Tensor], plan: TrainingPlan, damping: Damping) -> None:
         """Optimize these parameters, by name. Each holds its core matrix divided by `Recipe.core_step`."""
         super().__init__(cores.values(), {})
         first = next(iter(cores.values()))
@@ -60,8 +46,6 @@ class CoreMuon(torch.optim.Optimizer):
         self._plan = plan
         self._recipe = plan.recipe
         self._damping = damping
-        self._whitening = whitening
-        self._max_slope = max_slope(plan.recipe, len(cores), is_whitened=whitening is not None)
         self._layer_factors = first.new_tensor([layer_factor(name) for name in cores])[:, None, None]
         self._velocity = first.new_zeros(len(cores), *first.shape)
         self._slope = first.new_zeros(())
@@ -71,14 +55,13 @@ class CoreMuon(torch.optim.Optimizer):
         """Step from the unclipped gradients, whose loss `closure` returns. The group says how many steps are `done`."""
         recipe = self._recipe
         (group,) = self.param_groups
-        whitens = self._whitening is not None
-        scheduled = scheduled_factors(self._plan, group["done"], group["total_steps"], whitens=whitens)
+        scheduled = scheduled_factors(self._plan, group["done"], group["total_steps"])
         found = [torch.zeros_like(core) if core.grad is None else core.grad for core in self._cores]
         gradients = torch.stack([each.to(self._velocity.device) for each in found]) / recipe.core_step
         is_finite = gradients.isfinite().all()  # in float16, a step that overflowed is skipped
         gradients = torch.where(is_finite, gradients, 0.0)
         self._velocity.mul_(recipe.muon_momentum).add_(gradients)
-        directions = self._directions(gradients.add(self._velocity, alpha=recipe.muon_momentum), is_finite)
+        directions = orthogonalized(gradients.add(self._velocity, alpha=recipe.muon_momentum))
         self._slope = torch.maximum(recipe.slope_decay * self._slope, (gradients * directions).sum())
         if self._damping.needs_loss:
             self._loss = max(recipe.slope_decay * self._loss, closure())
@@ -101,17 +84,11 @@ class CoreMuon(torch.optim.Optimizer):
         self._slope.copy_(saved["muon/slope"])
         self._loss = float(saved["muon/loss"])
 
-    def _directions(self, momentum: torch.Tensor, is_finite: torch.Tensor) -> torch.Tensor:
-        if self._whitening is None:
-            return orthogonalized(momentum)
-        whitening = self._whitening.for_next_step(self._cores, is_finite)
-        return orthogonalized(momentum @ whitening.mT) @ whitening
-
     def _adapted(self, scheduled: StepFactors) -> StepFactors:
         """Add the two factors that depend on the data."""
         slope = self._slope
         kept = min(1.0, self._loss / self._damping.full_loss) if self._damping.full_loss else 1.0
-        if_steep = kept * self._max_slope / slope.clamp(min=1e-20)
+        if_steep = kept * self._recipe.max_slope / slope.clamp(min=1e-20)
         share = torch.minimum(if_steep, slope / self._recipe.min_slope).clamp(max=1)
         if self._damping.is_squared_error:
             predicted_fall = float(step_size(scheduled) * share * slope)

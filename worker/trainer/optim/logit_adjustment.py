@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from raflora.common.lora.head_statistics import Numbers, implied_shares, output_layer_of
-from raflora.common.recipe.versions import FIRST, Recipe
+from raflora.common.recipe.versions import FOURTH, Recipe
 from raflora.common.tasks import task_spec
 from raflora.worker.data.loading import Example
 from raflora.worker.trainer.model.adapter import AdaptedModel
@@ -21,7 +21,7 @@ from raflora.worker.trainer.model.frozen_head import output_module
 
 @contextmanager
 def adjusted_logits(
-    model: AdaptedModel, examples: Sequence[Example], class_counts: Sequence[int], recipe: Recipe = FIRST
+    model: AdaptedModel, examples: Sequence[Example], class_counts: Sequence[int], recipe: Recipe = FOURTH
 ) -> Iterator[float]:
     """Add the site's offsets to the logits within the context. Without `class_counts`, the labels are counted.
 

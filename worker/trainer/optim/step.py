@@ -18,7 +18,7 @@ from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.model.core_with_slice import core_drifts, named_cores
 from raflora.worker.trainer.modes import computing_device
 from raflora.worker.trainer.optim.adapter_muon import AdapterMuon
-from raflora.worker.trainer.optim.core_muon import CoreMuon, Damping, Whitening
+from raflora.worker.trainer.optim.core_muon import CoreMuon, Damping
 from raflora.worker.trainer.optim.drift_correction import DriftCorrection
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum, encode_momentum, restore_momentum
 from raflora.worker.trainer.optim.weight_scale import WeightScale
@@ -31,20 +31,16 @@ class StepOptions:
     group: Group = SINGLE_PROCESS
     momentum: KeptMomentum | None = None
     damping: Damping = field(default_factory=Damping)
-    whitening: Whitening | None = None  # it is checkpointed even if the plan does not use it
     slows_slice: bool = False  # otherwise the learning rate is already that of the slice
 
 
 class MuonSteps:
     """The steps of one optimizer, or of none if the plan leaves all parameters to AdamW."""
 
-    def __init__(
-        self, optimizer: torch.optim.Optimizer | None, drift: DriftCorrection, options: StepOptions, slice_share: float
-    ) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer | None, drift: DriftCorrection, slice_share: float) -> None:
         self.optimizer = optimizer
         self.parameters = {each for group in getattr(optimizer, "param_groups", ()) for each in group["params"]}
-        parts = optimizer, drift, options.whitening
-        self.parts: list[Resumable] = [each for each in parts if isinstance(each, Resumable)]
+        self.parts: list[Resumable] = [each for each in (optimizer, drift) if isinstance(each, Resumable)]
         self._drift = drift
         self._slice_share = slice_share
 
@@ -74,7 +70,7 @@ def muon_steps(model: torch.nn.Module, plan: TrainingPlan, options: StepOptions)
             stack.callback(scale.remove_hooks)
             optimizer = AdapterMuon(layers, plan, scale, computing_device(model))
         elif plan.muon_step and cores:
-            optimizer = CoreMuon(cores, plan, options.damping, options.whitening if plan.uses_moments else None)
+            optimizer = CoreMuon(cores, plan, options.damping)
         kept = options.momentum
         momentum = list(optimizer.by_layer(layers)) if kept and isinstance(optimizer, AdapterMuon) else []
         if kept and kept.earlier and momentum:
@@ -82,6 +78,6 @@ def muon_steps(model: torch.nn.Module, plan: TrainingPlan, options: StepOptions)
         drift = DriftCorrection(cores.values(), core_drifts(model) if optimizer else [])
         stack.callback(drift.undo)
         share = slice_rate(plan.recipe, corrects_drift=plan.corrects_drift) if options.slows_slice else 1.0
-        yield MuonSteps(optimizer, drift, options, share)
+        yield MuonSteps(optimizer, drift, share)
         if kept and momentum:
             kept.latest = encode_momentum(momentum)

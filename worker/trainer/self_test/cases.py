@@ -23,7 +23,6 @@ from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
 from raflora.worker.trainer.model.core_with_slice import named_cores
-from raflora.worker.trainer.moments_and_sketches.input_moments import InputMoments
 from raflora.worker.trainer.out_of_memory import MicroBatch
 from raflora.worker.trainer.self_test.models import BATCH_SIZE, CLASSIFIER, LANGUAGE, batch_for, drift_for, write_start
 from raflora.worker.trainer.self_test.references import first_adapter_step, first_muon_step, gradient_sum
@@ -59,7 +58,6 @@ class Case:
     runs_out_of_memory: bool = False
     uses_muon: bool = False
     corrects_drift: bool = False
-    whitens: bool = False
     uses_adapter_muon: bool = False
 
 
@@ -78,7 +76,6 @@ class _Measured:
     gradients: dict[str, torch.Tensor] = field(default_factory=dict)  # of the first step
     micro_batch: int = BATCH_SIZE
     cores: dict[int, torch.Tensor] = field(default_factory=dict)  # stacked, after each step
-    products: list[torch.Tensor] = field(default_factory=list)  # the sums for the input moments, after the first step
 
 
 def cases_for(device: torch.device) -> list[Case]:
@@ -101,7 +98,6 @@ def cases_for(device: torch.device) -> list[Case]:
         Case("core matrix", has_core=True),
         Case("Muon", has_core=True, uses_muon=True),
         *([Case("Muon in float16", {"dtype": "float16"}, has_core=True, uses_muon=True)] if is_gpu else ()),
-        Case("whitening", has_core=True, uses_muon=True, whitens=True),
         Case("drift correction", has_core=True, uses_muon=True, corrects_drift=True),
         *(Case(f"recipe 5 in {name}", precisions[name], has_core=True, uses_adapter_muon=True) for name in precisions),
         Case("checkpointing", {"gradient_checkpointing": True}, has_core=True),
@@ -186,9 +182,7 @@ def _plan_for(case: Case) -> TrainingPlan:
     plan = TrainingPlan(1e-3, _STEPS, 0.0, BATCH_SIZE, 0.0, _NEVER_CLIPPED, warmup_steps=0, seed=0)
     if case.uses_adapter_muon:
         return replace(plan, uses_adapter_muon=True, recipe_name=WITH_ADAPTER_MUON)
-    return replace(
-        plan, muon_step=_MUON_STEP * case.uses_muon, corrects_drift=case.corrects_drift, uses_moments=case.whitens
-    )
+    return replace(plan, muon_step=_MUON_STEP * case.uses_muon, corrects_drift=case.corrects_drift)
 
 
 def _cores_of(model: AdaptedModel) -> torch.Tensor:
@@ -198,7 +192,7 @@ def _cores_of(model: AdaptedModel) -> torch.Tensor:
 def _step_error(case: Case, found: _Measured, model: AdaptedModel) -> float:
     """Return the cores' error after the first step, and after the drift is taken out again, relative to that step."""
     gradients = {name: found.gradients[name] for name in named_cores(model.live)}
-    step = first_muon_step(gradients, _plan_for(case), found.products)
+    step = first_muon_step(gradients, _plan_for(case))
     drifts = drift_for(model)
     drift = case.corrects_drift * torch.stack([torch.from_numpy(drifts[name_of_core(name)]) for name in model.layers])
     errors = found.cores[1] - (step + drift / _STEPS), _cores_of(model) - (found.cores[_STEPS] - drift)
@@ -227,14 +221,11 @@ def _trained(case: Case, model: AdaptedModel, collator: Collator) -> _Measured:
     found = _Measured()
     examples = batch_for(case.order)
     plan = _plan_for(case)
-    moments = InputMoments(model) if case.whitens else None
 
     def record_gradients(*_: Any) -> None:
         gradients = {name: p.grad.cpu().clone() for name, p in model.live.named_parameters() if p.grad is not None}
         if not found.gradients and all(gradient.isfinite().all() for gradient in gradients.values()):
             found.gradients = gradients
-            sums = moments.sums if moments else {}
-            found.products = [sums[core].cpu().clone() for core in named_cores(model.live).values() if core in sums]
 
     def report(step: int, _total_steps: int, train_loss: float) -> None:
         found.losses.setdefault(step, train_loss)
@@ -247,7 +238,7 @@ def _trained(case: Case, model: AdaptedModel, collator: Collator) -> _Measured:
 
     def work(micro_batch: int) -> None:
         found.micro_batch = micro_batch
-        options = moments.added_to(TrainingOptions(micro_batch)) if moments else TrainingOptions(micro_batch)
+        options = TrainingOptions(micro_batch)
         how: dict[str, Any] = {"collator": collator, "report": report, "options": options}
         if case.noise is None:
             train(model, examples, plan, **how)

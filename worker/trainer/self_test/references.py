@@ -10,7 +10,7 @@ from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import SLOPE_WEIGHT
 from raflora.common.recipe.adapter_steps import MatrixKind, Role, matrix_step
-from raflora.common.recipe.step_size import length_factor, longest_step, max_slope
+from raflora.common.recipe.step_size import length_factor
 from raflora.worker.data.loading import Example
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.core import live_cores
@@ -18,20 +18,14 @@ from raflora.worker.trainer.model.core_with_slice import named_cores
 from raflora.worker.trainer.tasks.task import Collator
 
 
-def first_muon_step(
-    gradients: Mapping[str, torch.Tensor], plan: TrainingPlan, products: Sequence[torch.Tensor] = ()
-) -> torch.Tensor:
+def first_muon_step(gradients: Mapping[str, torch.Tensor], plan: TrainingPlan) -> torch.Tensor:
     """Return the stacked core matrices after one step."""
     recipe = plan.recipe
     of_cores = torch.stack(list(gradients.values())).double() / recipe.core_step
-    identity = torch.eye(of_cores.shape[1], dtype=torch.float64)
-    roots = [_inverse_root(identity + each / (each.diagonal().mean() or 1.0)) for each in products]
-    whitening = torch.stack(roots) if roots else identity
-    directions = _orthogonalized(of_cores @ whitening, 5) @ whitening
+    directions = _orthogonalized(of_cores, 5)
     slope = float((of_cores * directions).sum())
-    step = longest_step(plan) * length_factor(plan.local_steps, recipe, corrects_drift=plan.corrects_drift)
-    steepest = max_slope(recipe, len(of_cores), is_whitened=bool(products))
-    return -step * min(1.0, steepest / slope, slope / recipe.min_slope) * directions
+    step = plan.muon_step * length_factor(plan.local_steps, recipe, corrects_drift=plan.corrects_drift)
+    return -step * min(1.0, recipe.max_slope / slope, slope / recipe.min_slope) * directions
 
 
 def first_adapter_step(
@@ -59,12 +53,6 @@ def _orthogonalized(matrices: torch.Tensor, iterations: int) -> torch.Tensor:
         values = 3.4445 * values - 4.7750 * values**3 + 2.0315 * values**5
     result: torch.Tensor = left * values[..., None, :] @ right
     return result
-
-
-def _inverse_root(matrix: torch.Tensor) -> torch.Tensor:
-    values, vectors = torch.linalg.eigh(matrix)
-    root: torch.Tensor = vectors / values.sqrt() @ vectors.T
-    return root
 
 
 def gradient_sum(model: AdaptedModel, examples: Sequence[Example], collator: Collator) -> torch.Tensor:

@@ -1,4 +1,4 @@
-"""A language model with input moments and bases from the data, at sites that send theirs or do not."""
+"""Real federations of a tiny language model with the settings of `raflora init`."""
 
 import asyncio
 import json
@@ -30,12 +30,11 @@ from raflora.worker.site_state import egress
 pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
 
 OPTIONS = ("rounds.num_rounds=2",)
-DECLINES = ("policy.may_send_input_moments=false",)
 BUDGET = ("policy.privacy.epsilon=8", 'policy.privacy.num_examples="exact"')
 TRAINS_ALL = ("training.freeze_token_layers=false",)  # as in a federation of an earlier release
 FREEZES = ("policy.may_train_token_layers=false",)
 LAYERS = 14
-DESCRIBED = LAYERS - 3  # all but the first block's queries, keys and values
+WITHOUT_TOKEN_LAYERS = LAYERS - 3  # all but the first block's queries, keys and values
 MODES = pytest.mark.parametrize("flags", [(), ("--secure-aggregation",)], ids=["plain", "secure"])
 
 
@@ -52,7 +51,6 @@ async def federate(capsys, flags, sites, *, records=32, task="causal-lm", overri
     model = str(CASES[task].save(Path.cwd() / "model"))
     with socket.create_server(("", 0)) as probe:
         address = ("--name", "localhost", "--port", str(probe.getsockname()[1]))
-    flags = flags if "--recipe" in flags else ("--recipe", "4", *flags)
     await run(capsys, "init", "fed", "--model", model, "--task", task, *address, *plain_unless_chosen(flags))
     everybody = (f"rounds.min_clients={len(sites)}", f"rounds.quorum={len(sites)}")
     config = settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=(*OPTIONS, *everybody, *overrides))
@@ -75,67 +73,29 @@ async def federate(capsys, flags, sites, *, records=32, task="causal-lm", overri
         return consents, await run(capsys, "status", *operator), rounds["rounds"]
 
 
-def sent_by(name):
-    """Return the numbers of a site's sketches and of its updates with moments."""
-    entries = egress.read_entries(Path(name))[0]
-    return sum(e["kind"] == "sketch" for e in entries), sum("input_moments" in e.get("report", ()) for e in entries)
-
-
 def trained_layers(folder):
     """Return the number of layers that an export changes."""
     tensors = load_file(Path(folder, "adapter_model.safetensors"))
     return sum(bool(values.any()) for name, values in tensors.items() if "lora_B" in name)
 
 
-def reports_of(name):
-    """Return what the egress log says of a site's sketches and updates."""
-    return [e.get("report") for e in egress.read_entries(Path(name))[0] if e["kind"] in ("sketch", "update")]
-
-
-@MODES
-async def test_a_site_that_declines_or_has_a_budget_still_contributes(flags, tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    consents, status, rounds = await federate(
-        capsys, flags, {"a": DECLINES, "b": (), "c": (), "d": (), "e": (), "f": BUDGET}
-    )
-    for words in ("in each round, input moments", "once, a basis sketch"):
-        assert (words in consents["a"], words in consents["b"]) == (False, True)
-    assert "including names and numbers that occur only once" in consents["b"]
-    assert ("which still shows the words" in consents["b"]) == bool(flags)
-    assert "no input moments: withheld by the site's policy" in consents["a"]
-    assert (sent_by("a"), sent_by("b"), sent_by("f")) == ((0, 0), (1, 2), (0, 0))
-    without, with_moments = (
-        next(e for e in egress.read_entries(Path(name))[0] if e["kind"] == "update") for name in "ab"
-    )
-    assert (without["num_tensors"], with_moments["num_tensors"]) == (3 * LAYERS, 4 * LAYERS)
-    assert reports_of("b") == [{"basis_sketch": DESCRIBED}, *[{"input_moments": DESCRIBED}] * 2]
-    assert "Bases: estimated from the sketches of 4 sites" in status
-    assert "plain mean" not in status
-    assert "2 of the 6 updates in round 2 had no input moments" in status
-    assert [len(each["contributions"]) for each in rounds] == [6, 6]
-    assert rounds[1]["federated_metrics"]["eval_loss"] < rounds[0]["federated_metrics"]["eval_loss"]
-    card = (tmp_path / "adapter/README.md").read_text()
-    assert ("a basis sketch" in card, "head statistics" in card) == (True, False)
-    assert "in each round, input moments" in card
-    assert ("can repeat training texts" in consents["b"], "can repeat" in consents["f"]) == (True, False)
-    assert all("can repeat the training texts of sites without a privacy budget" in each for each in (status, card))
-    assert "input moments, a basis sketch" in await run(capsys, "privacy", "--config", "b.toml")
-
-
 @MODES
 async def test_recipe_5_takes_a_site_with_a_budget(flags, tmp_path, monkeypatch, capsys):
     """DP noise has no seed, so the loss is not compared."""
     monkeypatch.chdir(tmp_path)
-    _, _, rounds = await federate(capsys, ("--recipe", "5", *flags), {"a": (), "b": (), "c": BUDGET}, records=96)
+    consents, status, rounds = await federate(capsys, flags, {"a": (), "b": (), "c": BUDGET}, records=96)
     assert [len(each["contributions"]) for each in rounds] == [3, 3]
+    assert ("can repeat training texts" in consents["b"], "can repeat" in consents["c"]) == (True, False)
+    card = (tmp_path / "adapter/README.md").read_text()
+    assert all("can repeat the training texts of sites without a privacy budget" in each for each in (status, card))
 
 
 @MODES
-async def test_recipe_5_learns_without_a_sketch_or_moments(flags, tmp_path, monkeypatch, capsys):
+async def test_recipe_5_learns(flags, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     sites = {"a": ("rank=2",), "b": (), "c": (), "d": ()}
-    consents, status, rounds = await federate(capsys, ("--recipe", "5", *flags), sites, records=96)
-    assert (sent_by("a"), "sketch" in consents["a"], "clipped" in status) == ((0, 0), False, False)
+    _, status, rounds = await federate(capsys, flags, sites, records=96)
+    assert "clipped" not in status
     assert [(plan.uses_adapter_muon, plan.local_steps) for plan in read_history(Path("a")).rounds] == [(True, 4)] * 2
     assert [len(each["contributions"]) for each in rounds] == [4, 4]
     assert rounds[1]["federated_metrics"]["eval_loss"] < rounds[0]["federated_metrics"]["eval_loss"]
@@ -156,14 +116,16 @@ async def test_recipe_5_learns_without_a_sketch_or_moments(flags, tmp_path, monk
 @pytest.mark.parametrize(
     ("flags", "sites", "trained"),
     [
-        pytest.param((), {"a": FREEZES}, DESCRIBED, id="alone"),
+        pytest.param((), {"a": FREEZES}, WITHOUT_TOKEN_LAYERS, id="alone"),
         pytest.param((), {"a": FREEZES, "b": ()}, LAYERS, id="plain", marks=pytest.mark.nightly),
-        pytest.param(("--secure-aggregation",), {"a": FREEZES, "b": (), "c": ()}, DESCRIBED, id="too few are left"),
+        pytest.param(
+            ("--secure-aggregation",), {"a": FREEZES, "b": (), "c": ()}, WITHOUT_TOKEN_LAYERS, id="too few are left"
+        ),
     ],
 )
 async def test_a_site_can_decline_the_token_layers(flags, sites, trained, *, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    consents, _, rounds = await federate(capsys, ("--recipe", "5", *flags), sites, records=96, overrides=TRAINS_ALL)
+    consents, _, rounds = await federate(capsys, flags, sites, records=96, overrides=TRAINS_ALL)
     assert [len(each["contributions"]) for each in rounds] == [len(sites)] * 2
     assert trained_layers("adapter") == trained
     assert [name for name, text in consents.items() if "may_train_token_layers=false" in text] == list(sites)[1:]
@@ -178,7 +140,7 @@ async def test_recipe_5_learns_although_the_disk_damages_every_replica(flags, tm
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("raflora.coordinator.service.check_complete", damaging)  # just before each download
     sites = dict.fromkeys("abc" if flags else "a", ())
-    _, _, rounds = await federate(capsys, ("--recipe", "5", *flags), sites)
+    _, _, rounds = await federate(capsys, flags, sites)
     assert [len(each["contributions"]) for each in rounds] == [len(sites)] * 2
     assert rounds[1]["federated_metrics"]["eval_loss"] < rounds[0]["federated_metrics"]["eval_loss"]
 
@@ -206,26 +168,12 @@ async def test_a_round_takes_a_third_of_an_epoch_unless_a_site_needs_more_record
         assert "Tested on" in report
         assert ("covered 2 of the 3 parts of an epoch" in report) == (name == "a")
 
-    overrides = (*OPTIONS, "rounds.min_clients=3", "rounds.quorum=3")
-    async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=overrides)):
-        operator = ("--identity", "fed/operator", "--format", "json")
-        way_back = ("training.batch_size=8", "training.local_steps=0")
-        assert "To keep the parts" not in await run(capsys, "set", "rounds.num_rounds=3", *operator)
-        for changes in (["batch_size=7", "batch_size=6"], ["local_steps=5"]):
-            for change in changes:
-                said = await run(capsys, "set", f"training.{change}", *operator)
-                assert f"To keep the parts, set {' '.join(way_back)}" in said
-            assert "To keep the parts" not in await run(capsys, "set", *way_back, *operator)
-
 
 @pytest.mark.nightly
 async def test_a_leakage_test_at_all_sites_warns_before_a_whole_epoch(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "unseen.jsonl").write_text("".join(json.dumps(row) + "\n" for row in word_problems(40)))
-    _, status, _ = await federate(
-        capsys, (), {"a": (f"data.test={json.dumps(str(tmp_path / 'unseen.jsonl'))}",)}, records=96
-    )
-    assert "no input moments" not in status
+    await federate(capsys, (), {"a": (f"data.test={json.dumps(str(tmp_path / 'unseen.jsonl'))}",)}, records=96)
     overrides = (*OPTIONS, "rounds.min_clients=1", "rounds.quorum=1")
     audit = ["audit", "--all-sites", "--identity", "fed/operator"]
     async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=overrides)):
@@ -236,25 +184,14 @@ async def test_a_leakage_test_at_all_sites_warns_before_a_whole_epoch(tmp_path, 
 
 
 @pytest.mark.nightly
-@MODES
-async def test_sites_whose_layers_are_all_token_layers_send_equal_sketches(flags, tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    first_values = ('adapter.target_modules=["layers.0.self_attn.v_proj"]', *TRAINS_ALL)
-    _, status, rounds = await federate(capsys, flags, dict.fromkeys("abc", ()), overrides=first_values)
-    assert "Bases: estimated from the sketches of 3 sites" in status
-    assert [len(each["contributions"]) for each in rounds] == [3, 3]
-    assert reports_of("a") == [{"basis_sketch": 0}, None, None]
-
-
-@pytest.mark.nightly
 async def test_a_warm_start_of_recipe_5_is_personalized_and_audited(tmp_path, monkeypatch, capsys):
     (tmp_path / "unseen.jsonl").write_text("".join(json.dumps(row) + "\n" for row in word_problems(40)))
     unseen = f"data.test={json.dumps(str(tmp_path / 'unseen.jsonl'))}"
     monkeypatch.chdir(tmp_path)
-    _, _, cold = await federate(capsys, ("--recipe", "5"), {"a": ()}, records=96)
+    _, _, cold = await federate(capsys, (), {"a": ()}, records=96)
     (tmp_path / "warm").mkdir()
     monkeypatch.chdir(tmp_path / "warm")
-    flags = ("--recipe", "5", "--from-adapter", str(tmp_path / "adapter"), "--accept=untested")
+    flags = ("--from-adapter", str(tmp_path / "adapter"), "--accept=untested")
     sites = {"a": (unseen, 'home="auto"')}
     _, _, warm = await federate(capsys, flags, sites, records=96)
     assert warm[0]["train_loss"] < cold[0]["train_loss"]
@@ -277,7 +214,7 @@ async def test_a_worker_of_recipe_5_that_is_killed_after_training_sends_the_same
         (tmp_path / name).mkdir()
         monkeypatch.chdir(tmp_path / name)
         overrides = ("rounds.num_rounds=3", "rounds.evaluate_every=0")
-        await federate(capsys, ("--recipe", "5"), {"a": ()}, overrides=overrides, start=start)
+        await federate(capsys, (), {"a": ()}, overrides=overrides, start=start)
         sent.append([each["digest"] for each in egress.read_entries(Path("a"))[0] if each["kind"] == "update"])
     assert sent[0] == sent[1]
     assert len(set(sent[0])) == 3
@@ -286,7 +223,7 @@ async def test_a_worker_of_recipe_5_that_is_killed_after_training_sends_the_same
 @pytest.mark.nightly
 async def test_a_secure_federation_of_recipe_5_goes_on_with_other_settings(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    await federate(capsys, ("--recipe", "5", "--secure-aggregation"), dict.fromkeys("abc", ()))
+    await federate(capsys, ("--secure-aggregation",), dict.fromkeys("abc", ()))
     changes = ("learning_rate=3e-3", "decay=cosine", "final_fraction=0.5", "local_steps=9", "batch_size=4")
     operator = ("--identity", "fed/operator", "--format", "json")
     async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=OPTIONS)):

@@ -1,0 +1,58 @@
+"""Stored federations and settings files with input moments or basis sketches go on under today's rules."""
+
+import json
+from dataclasses import replace
+
+import pytest
+from coordinators import SPEC, config_of
+from rounds import ADA, BOB, after, founded, joins, opened, trains
+
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape
+from raflora.coordinator.federation.requests import ChangeRules
+from raflora.coordinator.federation.state import Phase
+from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.settings_checks import check_unchanged
+from raflora.coordinator.settings_rules import rules_of
+from raflora.worker.policy_config import SitePolicy
+
+CORES = {"adapter__download": "whole", "adapter__core": True, "training__core_optimizer": "muon"}
+RETIRED = {"adapter__core_merge": "moments", "adapter__bases": "data", "aggregation__wide_cores": True}
+
+
+def test_a_manifest_keeps_its_bytes_and_its_parts_with_or_without_the_old_settings_file(tmp_path):
+    today = config_of(tmp_path, **CORES, training__epoch_parts=3)
+    fields = json.loads(Manifest.of(today, SPEC, "").content)
+    fields["adapter"] |= {"core_merge": "moments", "bases": "data"}
+    fields["aggregation"] |= {"wide_cores": True}
+    content = json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()
+    stored = Manifest.from_content(content)
+    assert stored.content == content
+    assert stored.plan(1, "ada").has_parts
+    rules = rules_of(stored)
+    assert (rules.exchanges_statistics, rules.has_data_bases, rules.is_migrated) == (False, True, True)
+    assert config_of(tmp_path, **CORES, **RETIRED, training__epoch_parts=3) == today
+    check_unchanged(stored, today)
+
+
+def test_a_policy_with_the_old_switches_opens():
+    assert SitePolicy.model_validate({"may_send_input_moments": True, "may_send_basis_sketch": None}) == SitePolicy()
+
+
+@pytest.mark.parametrize(("recipe", "layers", "repeats"), [("3", 13, True), ("3", 12, False), ("4", 13, False)])
+def test_a_secure_round_is_repeated_only_if_recipe_4_changes_its_words(tmp_path, recipe, layers, repeats):
+    config = config_of(tmp_path, **CORES, adapter__head="closed-form", aggregation__masked=True)
+    spec = AdapterSpec(tuple(ModuleShape(f"layer{index:02}", 16, 16) for index in range(layers)))
+    stored = Manifest.from_content(replace(Manifest.of(config, spec, ""), recipe_name=recipe).content)
+    assert rules_of(stored).is_migrated == repeats
+
+
+def test_only_the_first_start_after_the_upgrade_discards_a_closed_round():
+    def restart(state):
+        return ChangeRules(replace(state.rules, is_migrated=True))
+
+    state = after(joins(ADA), joins(BOB), *trains(ADA), *trains(BOB), start=founded(min_clients=2))
+    assert state.phase is Phase.AGGREGATING
+    state = after(restart, start=state)
+    assert (opened(state).number, opened(state).attempt, opened(state).contributions) == (1, 2, ())
+    state = after(*trains(ADA), start=state)
+    assert after(restart, start=state) == state
