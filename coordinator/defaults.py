@@ -62,7 +62,8 @@ def row_settings(
     # With changes, the remainder is downloaded only once, with the final adapter.
     remainder = "coarse" if is_large and not has_changes else "fine"
     if remainder == "coarse" and rank > _TERNARY_RANK:
-        rank, remainder = _TERNARY_RANK, "ternary"
+        rank = _TERNARY_RANK
+        remainder = "ternary"
     adapter = _section(
         global_rank=rank,
         download="whole",

@@ -27,6 +27,7 @@ RETIRED_OF_MUON_PLAN = {"uses_moments": False}  # the digest that the members of
 SKETCH = "sketch"
 INPUT_MOMENTS = "input_moments"
 
+_CLASSIFIER_OF_0_12_0 = "openai/privacy-filter"
 _RETIRED_OF_POLICY = ("may_send_input_moments", "may_send_basis_sketch")
 _FIRST_PLAN_FIELDS = {"learning_rate", "local_steps", "local_epochs", "batch_size", "weight_decay", "max_grad_norm"}
 _FIRST_PLAN_FIELDS |= {"warmup_steps", "seed", "freezes_lora_A", "lora_dropout"}
@@ -75,10 +76,10 @@ def current_history(content: bytes) -> bytes:
     return content.replace(b'"core_beside":', b'"extra_core_rank":')
 
 
-def current_settings(dumped: Mapping[str, Any], default_classifier: str) -> dict[str, Any]:
+def current_settings(dumped: Mapping[str, Any]) -> dict[str, Any]:
     """Return a history's settings. Up to 0.12.0, they lack `teaches`, and hold the default classifier as if chosen."""
     data = dict(dumped.get("data", {}))
-    if "teaches" in data or data.get("identifier_classifiers") != [default_classifier]:
+    if "teaches" in data or data.get("identifier_classifiers") != [_CLASSIFIER_OF_0_12_0]:
         return dict(dumped)
     del data["identifier_classifiers"]
     return {**dumped, "data": data}

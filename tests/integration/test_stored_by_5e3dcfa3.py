@@ -1,12 +1,15 @@
 """Federations that version 0.4.0 left unfinished go on to the plans and adapters that it would have reached."""
 
 import tarfile
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 from safetensors.numpy import load
 from stored_federations import finish
+
+from raflora.common.recipe.versions import VERSIONS, recipe_named
 
 STORED = Path(__file__).parents[1] / "stored" / "state-5e3dcfa3.tar.gz"
 
@@ -17,7 +20,17 @@ def weights_of(content):
     return products | {name: tensor for name, tensor in tensors.items() if "lora_" not in name}
 
 
+@pytest.fixture
+def _momentum_of_0_4_0(monkeypatch):
+    """Recipe 4 gives five sites with three classes no server momentum, which the release's adapters had."""
+    monkeypatch.setitem(VERSIONS, "4", replace(VERSIONS["4"], few_classes_sites=3.0))
+    recipe_named.cache_clear()
+    yield
+    recipe_named.cache_clear()
+
+
 @pytest.mark.search
+@pytest.mark.usefixtures("_momentum_of_0_4_0")
 async def test_head_statistics_counts_changes_rollbacks_warm_starts_and_secure_sums_go_on(tmp_path):
     with tarfile.open(STORED) as stored:
         stored.extractall(tmp_path, filter="data")

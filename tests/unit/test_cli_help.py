@@ -67,7 +67,7 @@ def test_the_number_of_choices_is_frozen() -> None:
     flags = sum(len(options_of(command)) for path, command in commands() if path != ("home",))
     everyday_flags = sum(map(len, everyday.COMMANDS.values()))
     everyday_settings = len(everyday.COORDINATOR_SETTINGS) + len(everyday.WORKER_SETTINGS)
-    assert (flags, everyday_flags, everyday_settings) == (427, 47, 21)
+    assert (flags, everyday_flags, everyday_settings) == (425, 47, 21)
 
 
 def test_the_settings_are_the_everyday_ones_unless_all_are_asked_for(capsys) -> None:

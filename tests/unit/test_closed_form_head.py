@@ -1,5 +1,7 @@
 """The closed-form head against scikit-learn's linear discriminant, its calibration, and the label-skew factor."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 from coordinators import SPEC
@@ -60,7 +62,10 @@ def test_it_is_as_accurate_as_a_linear_discriminant_on_the_pooled_records(has_bi
 @pytest.mark.parametrize("count", [120, 2000])
 def test_with_overlapping_classes_no_other_temperature_is_much_better(count):
     features, labels = sample(4000, 0.25, seed=2)
-    logits = logits_of(solved(statistics_of(*sample(count, 0.25, seed=1))), features)
+    statistics = statistics_of(*sample(count, 0.25, seed=1))
+    calibrated = replace(FOURTH, two_classes_confidence=1.0)  # the recipe then takes some confidence away on purpose
+    head = with_closed_form_head(HEADLESS, OutputLayer("head", 3, WIDTH, True), statistics, recipe=calibrated)
+    logits = logits_of(head, features)
     assert loss_of(logits, labels) < 1.03 * min(loss_of(scale * logits, labels) for scale in np.geomspace(0.2, 5, 21))
 
 

@@ -32,15 +32,15 @@ def manifest_of(tmp_path, recipe):
     return replace(Manifest.of(config, SPEC, ""), recipe_name=recipe)
 
 
-def test_six_blocks_take_longer_steps_than_under_recipe_3_only_if_there_is_noise(tmp_path):
+def test_six_blocks_take_longer_steps_than_if_all_noise_counted_only_if_there_is_noise(tmp_path):
     def length(recipe, variance):
         values = np.append(np.random.default_rng(0).normal(0, 6, 36 * 32 * 32), [0, 200])
         total = Unmasked(values, variance, (Member("a", "a", 1, 1000, 1.0, b"", b""),))
         opened = OpenRound(Kind.TRAIN, 1, 1, 0.0, 1.0, (), num_rounds=15)
         return np.linalg.norm(step_of(manifest_of(tmp_path, recipe), opened, total).changes["layer.00.core"])
 
-    assert length("4", 0) == pytest.approx(length("3", 0))
-    assert length("4", 36) == pytest.approx(2.6 * length("3", 36), rel=0.05)
+    assert length("4", 0) == pytest.approx(length("4 size_power=1", 0))
+    assert length("4", 36) == pytest.approx(2.6 * length("4 size_power=1", 36), rel=0.05)
 
 
 @pytest.mark.parametrize(

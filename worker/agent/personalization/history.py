@@ -22,7 +22,7 @@ from raflora.worker.agent.guard.policy import steps_of
 from raflora.worker.agent.guard.validation import check_evaluation, check_plan
 from raflora.worker.agent.messages import Blob, FinalAdapter, Task, TaskKind
 from raflora.worker.agent.personalization.recipe import without_skew
-from raflora.worker.config import CUSTOM, DEFAULT_CLASSIFIER, DataConfig, WorkerConfig
+from raflora.worker.config import CUSTOM, DataConfig, WorkerConfig
 from raflora.worker.migrate import current_history, current_settings
 from raflora.worker.readers.source_digest import content_digest
 from raflora.worker.site_state.split_rule import USED_FILE
@@ -174,7 +174,7 @@ def read_history(state_dir: Path) -> TrainingHistory | None:
     try:
         content = current_history((state_dir / WORK / _FILE).read_bytes())
         past = _codec().validate_json(content)
-        settings = current_settings(json.loads(past.federation.load.config_json), DEFAULT_CLASSIFIER)
+        settings = current_settings(json.loads(past.federation.load.config_json))
         return _with_settings(past, located_in_state(settings, state_dir))
     except OSError, ValueError:
         return None
