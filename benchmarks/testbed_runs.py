@@ -5,7 +5,7 @@ or `fedavg RATE`, which is the mean of factors at the
 smallest site's rank, with AdamW. It takes further words:
 
   secure          with secure aggregation
-  NAME=VALUE      a changed setting or constant, such as `training.replay=false` or `unit_rows=0`
+  NAME=VALUE      a changed setting or constant, such as `training.replay=false` or `aggregation.shrinkage="unset"`
   then=PASSES     when the run has finished, the operator continues it up to so many
 
 Transfers take no time.
@@ -37,6 +37,7 @@ from raflora.worker.agent.personalization.recipe import local_only, single_run
 PASSES = 3
 HOLDOUT = 0.1  # of a site's records, as by default
 _THEN = "then="
+_UNSET = "unset"
 
 
 def federate(
@@ -80,7 +81,7 @@ def manifest_of(bed: Testbed, kind: str, words: Sequence[str], global_rank: int)
         "\n".join(word for word in words if "=" in word and not word.startswith(_THEN))
     ).items():
         if name in settings:
-            settings[name] |= change
+            settings[name] = {key: value for key, value in (settings[name] | change).items() if value != _UNSET}
         else:
             constants.append(f"{name}={change}")
     if settings["rounds"].get("max_passes", 0) <= settings["rounds"]["passes"]:  # no evaluation could extend the run
