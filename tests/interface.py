@@ -18,6 +18,8 @@ def interface():
                 names = found.setdefault(" / ".join(above.values()), set())
             elif alias := re.fullmatch(r"`(.*)` is an alias\.", line):
                 found[alias[1]] = names
+            elif line.startswith("It also takes "):
+                names.update(re.findall(r"`(--[^`]+)`", line))
             elif line.startswith("| `"):
                 names.update(name.split()[0] for name in re.findall(r"`([^`]+)`", line.split(" | ")[0]))
     return found

@@ -18,6 +18,7 @@ from raflora.cli.setup.config import everyday_table
 from raflora.common.settings import Section, load_settings
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.simulation.experiment import ExperimentConfig
+from raflora.v1 import admin_pb2, federation_pb2, identity_pb2, status_pb2
 from raflora.worker.config import WorkerConfig
 from raflora.worker.policy_config import SitePolicy
 
@@ -168,6 +169,22 @@ def test_generated_pages_are_current() -> None:
     command = [sys.executable, "docs/generate.py", "--check"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=60)
     assert done.returncode == 0, done.stderr
+
+
+def test_the_protocol_page_lists_every_call_of_a_worker() -> None:
+    page = (ROOT / "docs/reference/protocol.md").read_text(encoding="utf-8")
+    listed = " ".join(re.findall(r"(?m)^\| (.+?) \|", page.partition("### Leases")[0]))
+    services = [each for file in (federation_pb2, identity_pb2) for each in file.DESCRIPTOR.services_by_name.values()]
+    assert [call.name for service in services for call in service.methods if f"`{call.name}`" not in listed] == []
+
+
+def test_the_grpc_page_has_every_field_of_the_status_and_admin_services() -> None:
+    page = (ROOT / "docs/reference/grpc.md").read_text(encoding="utf-8")
+    for file in (status_pb2, admin_pb2):
+        for name, message in file.DESCRIPTOR.message_types_by_name.items():
+            told = re.search(rf"\n### {name}\n(?s:.*?)(?=\n#|\Z)|`{name}`(, empty| with `\w+`)", page)
+            assert told, name
+            assert [field.name for field in message.fields if f"`{field.name}`" not in told[0]] == [], name
 
 
 # --- the rules themselves: each can fail
