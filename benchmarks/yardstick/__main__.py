@@ -1,41 +1,70 @@
-"""The default beside tuned FedAvg and pooled training: `python -m benchmarks.yardstick DATA`."""
+"""The default beside tuned FedAvg and pooled training: `python -m benchmarks.yardstick DATA`.
+
+Simulated sites train the testbed (testbed.py) on the tasks of tasks.py, with the worker's training code, the
+coordinator's state machine and secure sums. An arm is one of
+
+  default              what `raflora init` writes, until the run ends by itself, and then each site's local pass
+  default WORDS        the same with the words of testbed_runs.py, which switch a rule off, and without the local pass
+  fedavg RATE PASSES   the mean of the factors at the smallest site's rank, with AdamW
+  pooled RATE PASSES   all records on one machine at the global rank, with AdamW
+  fedavg, pooled       the same with the rate and the passes that score best on validation records (tuning.py)
+
+Results are appended to a file as they arrive, and a later run omits those that it finds there.
+"""
 
 import argparse
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cache
 from itertools import product
 from pathlib import Path
-from statistics import fmean
 from tempfile import TemporaryDirectory
-from typing import Any
 
 from benchmarks import testbed
+from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
 from benchmarks.testbed_sites import Testbed
-from benchmarks.yardstick.arms import LAYOUTS, load_testbed, run_arm
-from benchmarks.yardstick.tasks import FACTS, TASKS, draw
+from benchmarks.yardstick.arms import LAYOUTS, Figures, load_testbed, run_arm
+from benchmarks.yardstick.tables import EQUAL, mean_right, rows_in, score_table, time_table
+from benchmarks.yardstick.tasks import FACTS, TASKS, TUNING_SEED, draw
+from benchmarks.yardstick.tuning import STARTS, tune
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.trainer.quiet import silence_libraries
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run what the results file lacks."""
+    """Run what the results file lacks, and print its tables."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path, help="the folder of the prepared datasets")
     parser.add_argument("--tasks", nargs="*", choices=TASKS, default=TASKS)
     parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=list(LAYOUTS))
     parser.add_argument("--records", type=int, default=600, help="of all sites together")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
-    parser.add_argument("--arms", nargs="+", default=["default", "fedavg", "pooled"])
+    parser.add_argument("--arms", nargs="+", default=["default", *STARTS])
     parser.add_argument("--results", type=Path, default=Path("runs/yardstick.jsonl"))
     given = parser.parse_args(arguments)
     silence_libraries()
     set_up_logs("text", "error")
     for seed, task, layout in product(given.seeds, given.tasks, given.layouts):
-        _run(given, task, layout, seed, given.arms)
+        # Pooled training is the same in every layout.
+        arms = [arm for arm in given.arms if arm != "pooled" or layout == EQUAL]
+        arms = [_tuned(given, task, layout, arm) if arm in STARTS else arm for arm in arms]
+        with _runner(given, task, layout, seed) as run:
+            for arm in arms:
+                run(arm)
+    rows = [row for row in rows_in(given.results) if row["records"] == given.records]
+    for heading, *table in (score_table(rows), time_table(rows)):
+        print_table(heading, table)
 
 
-def _run(given: argparse.Namespace, task: str, layout: str, seed: int, arms: Sequence[str]) -> list[dict[str, Any]]:
+def _tuned(given: argparse.Namespace, task: str, layout: str, kind: str) -> str:
+    with _runner(given, task, layout, TUNING_SEED) as run:
+        return tune(STARTS[kind], lambda each: mean_right(run(each.arm(kind)))).arm(kind)
+
+
+@contextmanager
+def _runner(given: argparse.Namespace, task: str, layout: str, seed: int) -> Iterator[Callable[[str], Figures]]:
+    """Yield the function that returns an arm's row. The model is loaded only if one is missing."""
     setting = {"task": task, "model": testbed.MODEL, "records": given.records, "layout": layout, "seed": seed}
     with TemporaryDirectory() as folder:
 
@@ -44,7 +73,11 @@ def _run(given: argparse.Namespace, task: str, layout: str, seed: int, arms: Seq
             drawn = draw(task, given.data, num_records=given.records, num_sites=LAYOUTS[layout].num_sites, seed=seed)
             return load_testbed(drawn, LAYOUTS[layout], Path(folder), holds_out=task != FACTS)
 
-        return run_missing_arms(given.results, setting, arms, lambda arm: run_arm(bed(), seed, arm))
+        def run(arm: str) -> Figures:
+            rows = run_missing_arms(given.results, setting, [arm], lambda _: run_arm(bed(), seed, arm))
+            return next(row for row in rows if (setting | {"arm": arm}).items() <= row.items())
+
+        yield run
 
 
 if __name__ == "__main__":

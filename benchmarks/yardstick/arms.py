@@ -75,7 +75,7 @@ def run_arm(bed: Testbed, seed: int, arm: str) -> Figures:
 
 
 def _default(bed: Testbed, words: Sequence[str]) -> Figures:
-    """Beside the global adapter's figures, `curve` has those of each evaluated round, and `sites` their own models'."""
+    """`sites` has the figures of their own models. At equal ranks, `curve` has those of each evaluated round."""
     started = time.process_time()
     evaluated = []
     finished = federate(bed, "default", words, GLOBAL_RANK, lambda at: evaluated.append((time.process_time(), at)))
@@ -84,7 +84,7 @@ def _default(bed: Testbed, words: Sequence[str]) -> Figures:
     ended = time.process_time()
     state = finished.checkpoint.state
     curve = []
-    for at, checkpoint in evaluated:
+    for at, checkpoint in evaluated if len({site.rank for site in bed.sites}) == 1 else ():
         right = _scores(bed, SiteAdapter(checkpoint.adapter, {}))["right"]
         curve.append([checkpoint.state.round, round(at - started, 1), round(fmean(right.values()), 3)])
     return {
