@@ -313,6 +313,11 @@ def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
         )
     if handshake.protection is Protection.SECURE and handshake.has_extra_core and not config.evaluator:
         yield disclosure.SHARED_RANK.format(handshake.min_organisations)
+        if 0 < config.rank < handshake.model.global_rank:
+            yield (
+                f"your rank {config.rank} can thus limit all sites; `raflora probe` shows whether this machine trains "
+                "a higher one, if need be with offloading"
+            )
     if (budget := config.policy.privacy) is None:
         if is_private and not config.evaluator:
             yield f"! no privacy budget, although the federation proposes epsilon {handshake.epsilon:g}"

@@ -60,7 +60,7 @@ def holder_warning(state: State, client_id: str) -> str:
     held = held_rank(state)
     if held is None or client_id not in held.holders:
         return ""
-    remedy = "If its device allows, set a higher `rank` in its settings and restart the worker"
+    remedy = "Stop the worker, run `raflora probe`, which also tries offloading, and set a higher `rank` if one fits"
     if held.rank < state.clients[client_id].profile.max_rank:
         remedy = "It has offered a higher rank, which the operator can grant with `raflora set-rank`"
     others = f"{held.num_lowered} other site{'s' * (held.num_lowered > 1)}"

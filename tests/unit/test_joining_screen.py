@@ -74,6 +74,15 @@ def test_a_site_repeats_its_records_no_more_than_the_consent_says(min_examples, 
             assert repeats <= (most if records < threshold else 1), (parts, records)
 
 
+@pytest.mark.parametrize(("mode", "rank", "is_told"), [("secure", 4, True), ("secure", 8, False), ("plain", 4, False)])
+def test_a_site_is_told_before_its_rank_limits_the_others(mode, rank, is_told, tmp_path) -> None:
+    settings = {"state_dir": tmp_path, "model": {"path": "tiny"}, "data": {"train": "a.jsonl"}, "rank": rank}
+    model = ModelRequest("tiny", "", "causal-lm", (), ("q",), (), 8, 0)
+    handshake = HandshakeResult(1, "fed", model, BATCH_SIZE, has_extra_core=True, **MODES[mode])
+    lines = shortened(privacy_lines(WorkerConfig.model_validate(settings), handshake))
+    assert any("can thus limit all sites" in line and "offloading" in line for line in lines) == is_told
+
+
 def test_a_declined_upload_is_not_named(tmp_path) -> None:
     assert "data summary" in shortened(terms(tmp_path, "plain")[0])[0]
     assert "data summary" not in " ".join(shortened(terms(tmp_path, "plain", may_send_data_summary=False)[0]))
