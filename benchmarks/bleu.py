@@ -1,4 +1,4 @@
-"""BLEU of simulated federations: `python -m benchmarks.bleu DATA runs/language-e2e-400 recipe-5 sized`.
+"""BLEU of simulated federations: `python -m benchmarks.bleu DATA runs/language-e2e-400 recipe-5 planned`.
 
 Each arm's last adapter writes one text for every distinct prompt of the whole test file, by greedy decoding. sacrebleu
 compares it with all of that prompt's references, in lower case as the E2E challenge does.

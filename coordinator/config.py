@@ -172,9 +172,8 @@ class RoundsConfig(Section):
     max_passes: float | None = Field(default=None, ge=0.001, le=10_000)
     """With `passes`, add half as many again whenever facts are still missing or the held-out records have clearly
     improved, until an average record has been trained this often. Unless `training.decay` is `cooldown`, the passes
-    double by the loss alone, and not with few records. It needs evaluations, and does not apply with a time limit, a
-    privacy budget, or passes that were changed during the run. `raflora init` writes 60 for language models, unless you
-    give `--passes`."""
+    double by the loss alone. It needs evaluations, and does not apply with a time limit, a privacy budget, or passes
+    that were changed during the run. `raflora init` writes 60 for language models, unless you give `--passes`."""
     overhead_share: float | None = Field(default=None, ge=0.01, le=0.9)
     """With `passes`, the share of the time that transfers and aggregation may take. A larger share gives more and
     shorter rounds, and more traffic. The default is 0.25 with `training.optimizer = "muon"`, and otherwise 0.1."""
@@ -187,10 +186,6 @@ class RoundsConfig(Section):
     the rounds can be shorter. Every round selects three organizations and `min_clients` sites; with dropouts,
     `quorum` decides. Under secure aggregation, it selects `min_organisations`, so that one dropout repeats the round.
     `raflora init` sets it for language models."""
-    adapt_to_size: bool = False
-    """With `passes`, let sites that have fewer than 768 records in all use drift correction in place of server
-    momentum, and up to three times a learning rate of 1e-3. Unless `training.decay` is `cooldown`, the rate and the
-    passes grow with the number of sites instead. `raflora init` sets it for language and vision-language models."""
     num_rounds: int | None = Field(default=None, ge=1, le=100_000)
     """Number of training rounds, in place of `passes`. `raflora set rounds.num_rounds=N` and rollbacks change it until
     you edit it here."""
@@ -237,6 +232,11 @@ class RoundsConfig(Section):
     """Maximum number of distinct clients that may join over the lifetime of the federation."""
     seed: int = Field(default=0, ge=0, lt=1 << 63)
     """Random seed for the adapter's initialization, client sampling and local training."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_retired_settings(cls, content: Any) -> Any:
+        return current_section("rounds", content)
 
 
 class RankRule(Section):
@@ -335,8 +335,8 @@ class AggregationConfig(MethodConfig):
     step_weights: bool | Literal["balanced"] = False
     """How far each site moves the global adapter. `"balanced"`: with the root of its records, so that a small site's
     topic is learned too. `true`: with its records. `false`: more than that, since a large site has more weight and also
-    takes more steps. It applies only with `training.optimizer = "muon"`, and not with `local_steps` or under the rule
-    for few records. `raflora init` writes `"balanced"` for a language model."""
+    takes more steps. It applies only with `training.optimizer = "muon"`, and not with `local_steps`.
+    `raflora init` writes `"balanced"` for a language model."""
     masked: bool = False
     """Enable secure aggregation (SecAgg): the coordinator learns only sums of updates, never an individual update.
     Requires the method `raflora-factors` or `core`, and at least three organizations. `raflora init` enables it, unless

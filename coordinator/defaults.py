@@ -128,7 +128,6 @@ def round_lengths(task: str, *, has_own_passes: bool = False) -> Section:
         max_passes=not has_own_passes and row.max_passes,
         min_records=row.min_round_records,
         skip_small_sites=row.skips_small_sites,
-        adapt_to_size=row.optimizer == "muon",
     )
 
 

@@ -74,7 +74,6 @@ _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
         "overhead_share",
         "skip_small_sites",
         "min_records",
-        "adapt_to_size",
         "max_passes",
     },
 }
@@ -444,7 +443,7 @@ class Manifest:
             freezes_head=bool(head.statistics_digest),
             muon_step=planned_step(self.recipe, facts) if self.muon_ratio else 0.0,
             skew_factor=factor if factor < 1 else 0.0,
-            corrects_drift=self.corrects_drift or training.has_few_records,
+            corrects_drift=self.corrects_drift,
             recipe_name=name_for_sites(self.recipe_name),
             epoch_parts=self.epoch_parts if self.epoch_parts > 1 else 0,
             part_number=max(0, round_number - 1) if self.epoch_parts > 1 else 0,
@@ -456,8 +455,8 @@ class Manifest:
         )
 
     def _has_step_weights(self, training: Training) -> bool:
-        """With `local_steps`, all sites move equally far. The rule for few records corrects their drift instead."""
-        applies = uses_adapter_muon(self) and not (training.local_steps or training.has_few_records)
+        """With `local_steps`, all sites move equally far."""
+        applies = uses_adapter_muon(self) and not training.local_steps
         return bool(self.aggregation.step_weights) and applies
 
 

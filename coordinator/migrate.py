@@ -4,6 +4,7 @@ Everything here applies on reading. No journal or manifest is rewritten, since s
 the manifest's digest.
 """
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -46,8 +47,9 @@ OMITTED_SETTINGS: Mapping[tuple[str, str], Any] = {
 }
 OMITTED_OF_WARM_START = ("chat_template", "is_reference")  # likewise, if they are unset
 
-# The settings of input moments and basis sketches, by section. A manifest keeps them; a settings file may too.
-_RETIRED_SETTINGS = {"adapter": ("core_merge", "bases"), "aggregation": ("wide_cores",)}
+# The settings of input moments, basis sketches and the rule for few records. Stored files may have them.
+_RETIRED_SETTINGS = {"adapter": ("core_merge", "bases"), "aggregation": ("wide_cores",), "rounds": ("adapt_to_size",)}
+_FEW_RECORDS = re.compile(r',"few_records":(null|\d+)')  # the rule's threshold, in `Planning`
 _RETIRED_OF_REPORT = ("lacks_moments", "updates_without_moments")
 _EARLIER_RECIPES = ("", "1", "2", "3")  # they are read as recipe 4
 
@@ -89,6 +91,15 @@ def current_section(name: str, content: Any) -> Any:
 def current_report(content: Mapping[str, Any]) -> dict[str, Any]:
     """Return the JSON of a round's report in today's form."""
     return {key: value for key, value in content.items() if key not in _RETIRED_OF_REPORT}
+
+
+def current_json(stored: str) -> str:
+    """Return the JSON of an event or a snapshot with today's fields. Inside a string, the quotes would be escaped.
+
+    Up to 0.12.0, sites with few records had a raised learning rate, and drift correction in place of step weights and
+    server momentum.
+    """
+    return _FEW_RECORDS.sub("", stored).replace('"has_few_records":', '"is_outdated":')
 
 
 def current_event(event: Event) -> Event:

@@ -53,6 +53,7 @@ from raflora.coordinator.federation.state import Client, Membership, Phase, Prof
 from raflora.coordinator.federation.step import Command, Transition
 from raflora.coordinator.federation.transitions.deadlines import time_limit_of
 from raflora.coordinator.federation.transitions.members import enrolled, member
+from raflora.coordinator.federation.transitions.upgrades import has_outdated_round
 from raflora.coordinator.federation.workload import continued_round
 from raflora.coordinator.global_adapter.change_files import check_complete
 from raflora.coordinator.global_adapter.noised_sums import sum_request
@@ -210,7 +211,7 @@ class CoordinatorService:
         self._commands.create_task(self._merge(command))
 
     async def _merge(self, command: Command) -> None:
-        if self.context.known_manifest.retired.changes_uploads and not self.engine.state.known_rules.is_migrated:
+        if has_outdated_round(self.engine.state, is_migrated=self.context.known_manifest.retired.changes_uploads):
             return  # `_apply_rules` aborts this round
         # Apply revocations first: a site revoked before the round closed is never aggregated, even in a fast round.
         what = f"round {command.number} is closed but not yet aggregated"

@@ -83,8 +83,6 @@ def passes_of(source: Manifest | CoordinatorConfig) -> float | None:
 
 def _planning_of(source: Manifest | CoordinatorConfig) -> Planning:
     recipe = recipe_of(source)
-    is_default = uses_adapter_muon(source) and source.adapter.core and source.aggregation.momentum == "auto"
-    adapts = source.rounds.adapt_to_size and is_default and source.rounds.fraction == 1
     return Planning(
         epoch_parts_of(source),
         "evaluate_every" not in source.rounds.model_fields_set,
@@ -92,7 +90,6 @@ def _planning_of(source: Manifest | CoordinatorConfig) -> Planning:
         overhead_share=source.rounds.overhead_share or recipe.overhead_share,
         skips_small_sites=source.rounds.skip_small_sites,
         min_records=source.rounds.min_records or None,
-        few_records=int(recipe.few_records) if adapts else None,
         max_passes=source.rounds.max_passes,
         trains_until_learned=_trains_until_learned(source),
     )

@@ -97,7 +97,7 @@ PURE_MAY_USE = frozenset(
     | {"raflora.common.text.durations", "raflora.common.recipe.round_plan", "raflora.common.recipe.partial_training"}
     | {"raflora.common.reports.protection", "raflora.common.reports.combined_metrics", "raflora.common.modes"}
     | {"raflora.common.recipe.versions", "raflora.common.recipe.skipping", "raflora.common.lora.training_plan"}
-    | {"raflora.common.changes.references", "raflora.common.recipe.momentum", "raflora.common.reports.retention"}
+    | {"raflora.common.changes.references", "raflora.common.reports.retention"}
     | {"raflora.common.recipe.run_length", "raflora.common.reports.knowledge", "raflora.common.reports.clearance"}
 )
 # Standard library modules that a pure function must not use.

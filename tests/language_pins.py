@@ -2,7 +2,7 @@
 
     python tests/language_pins.py    adds the cases that the file lacks; a stored case never changes
 
-Server momentum starts in round 3, and a site's momentum and carried error in round 2. The settings are written out, so
+Server momentum starts in round 3, and a site's carried error in round 2. The settings are written out, so
 that a case stays as it is when `raflora init` changes.
 """
 
@@ -83,7 +83,7 @@ def _of_0_8_9(*changes):
 
 
 def _of_0_10_0(*changes):
-    rounds = {"max_passes": 6, "adapt_to_size": True, "continue_schedule": True, "evaluate_every": 1}
+    rounds = {"max_passes": 6, "continue_schedule": True, "evaluate_every": 1}
     training = {"local_epochs": 1, "freeze_token_layers": False, "replay": True}
     aggregation = {"shrinkage": "sqrt-share", **_BALANCED}
     return _of_0_8_9({"rounds": rounds, "aggregation": aggregation, "training": training}, *changes)
@@ -105,23 +105,21 @@ CASES = {  # the sites' records, and the settings
     "plain": (_UNEQUAL, _of_0_8_9()),
     "secure": (_UNEQUAL, _of_0_8_9({"aggregation": _SECURE})),
     "skipping": (_SKIPPING, _of_0_8_9(_SHORT_ROUNDS)),
-    "few records": (_UNEQUAL, _of_0_8_9({"rounds": {"adapt_to_size": True}})),
     "uncompressed": (_UNEQUAL, _of_0_8_9(_UNCOMPRESSED)),
     "balanced, uncompressed": (_UNEQUAL, _of_0_8_9(_UNCOMPRESSED, {"aggregation": _BALANCED})),
     "balanced, secure, skipping": (_SKIPPING, _of_0_8_9(_SHORT_ROUNDS, {"aggregation": _SECURE | _BALANCED})),
     "secure, uncompressed": (_UNEQUAL, _of_0_8_9(_UNCOMPRESSED, {"aggregation": _SECURE})),
     "0.10.0": (_UNEQUAL, _of_0_10_0()),
     "0.10.0, secure": (_UNEQUAL, _of_0_10_0({"aggregation": _SECURE})),
-    "0.10.0, few records": (_UNEQUAL, _of_0_10_0()),
     "0.10.0, large model": (_UNEQUAL, _of_0_10_0({"aggregation": _SUMS})),
     "0.10.0, uncompressed": (_UNEQUAL, _of_0_10_0(_UNCOMPRESSED, {"rounds": {"max_passes": None}})),
     "0.10.0, private": (_UNEQUAL, _PRIVATE),
     "0.11.0": (_UNEQUAL, _of_0_11_0()),
-    "0.11.0, secure, few records": (_UNEQUAL, _of_0_11_0({"aggregation": _SECURE})),
+    "0.11.0, secure": (_UNEQUAL, _of_0_11_0({"aggregation": _SECURE})),
     "0.11.0, large model": (_UNEQUAL, _of_0_11_0({"aggregation": _SUMS})),
     "0.11.0, uncompressed": (_UNEQUAL, _of_0_11_0(_UNCOMPRESSED, {"rounds": {"max_passes": None}})),
     "0.12.0": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED)),
-    "0.12.0, secure, few records": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED, {"aggregation": _SECURE})),
+    "0.12.0, secure": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED, {"aggregation": _SECURE})),
     "0.12.0, secure, uncompressed": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED, _UNCOMPRESSED, {"aggregation": _SECURE})),
     "0.12.0, large model": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED, {"aggregation": _SUMS})),
 }
@@ -138,11 +136,7 @@ def setup_of(case):
     *rows, rest = np.split(np.arange(_NUM_RECORDS), np.cumsum(sizes))
     validation = [rest[n :: len(RANKS)][:_VALIDATION] for n in range(len(RANKS))]
     sites = [SimulatedClient(f"site{n}", rank, rows[n], validation[n]) for n, rank in enumerate(RANKS)]
-    setup = Setup(manifest, sites, work, privacy=PrivacySection(epsilon=8) if "private" in case else None)
-    if settings["rounds"].get("adapt_to_size") and "few records" not in case:
-        setup = with_recipe(setup, "few_records=0")
-    # Nor are the directions shortened from which a site estimates their rotation.
-    return with_recipe(setup, "momentum_projection=99 momentum_ridge=1e-9") if "uncompressed" in case else setup
+    return Setup(manifest, sites, work, privacy=PrivacySection(epsilon=8) if "private" in case else None)
 
 
 def scale_of(case):

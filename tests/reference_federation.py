@@ -5,7 +5,7 @@ computes the same adapter up to rounding (tests/unit/test_language_pins.py). Onl
 initial adapter, the download, the order of a site's records, and the conversations that the base model writes.
 
 Left out are the compression of changes, secure aggregation, clipping, the planning of rounds, added passes, skipped
-rounds, the rule for few records, and the local pass. docs/explanation/method.md has those, and the reasons.
+rounds and the local pass. docs/explanation/method.md has those, and the reasons.
 """
 
 from dataclasses import dataclass
@@ -55,7 +55,6 @@ def federate(model, examples, collator, manifest, sites):
     num_rounds = round(manifest.rounds.passes * PARTS)
     adapter = tensors_of(manifest.first_adapter())  # by layer, (B, A): B is zero, and A has random orthonormal rows
     earlier = adapter
-    last_round = {site.client_id: {} for site, _ in sites}
     for number in range(1, num_rounds + 1):
         left = min(1, (num_rounds - number) / (num_rounds / 3))  # of the cooldown, which takes the last third
         rate = LEARNING_RATE * (FINAL_FRACTION + (1 - FINAL_FRACTION) * left)
@@ -65,12 +64,10 @@ def federate(model, examples, collator, manifest, sites):
         for site, conversations in sites:
             layers = download(manifest, adapter, site.rank)
             batches = [collator([examples[n] for n in batch]) for batch in next_batches(manifest, site, number)]
-            keep_momentum(layers, last_round[site.client_id])
             random = Random(manifest.plan(number, site.client_id).seed)  # noqa: S311
             order = random.sample(range(len(conversations)), 2 * len(batches))
             replayed = [conversations[order[2 * step : 2 * step + 2]] for step in range(len(batches))]
             train(model, layers, batches, replayed, rate)
-            last_round[site.client_id] = layers
             updates.append(layers)
             weights.append(update_weight(site.num_examples, manifest))
         beta = server_momentum([site.num_examples for site, _ in sites]) if number >= 3 else 0.0
@@ -141,18 +138,6 @@ def weight_scale(weights):
         vectors = torch.randn(8, weight.shape[1], generator=torch.Generator().manual_seed(0))
         logarithms.append(log((vectors @ weight.T).norm() / vectors.norm()))
     return exp(sum(logarithms) / len(logarithms))
-
-
-def keep_momentum(layers, last_round):
-    """Continue with the last round's momentum. The merge has rotated the directions, so it is rotated alike."""
-    for name, last in last_round.items():
-        layer = layers[name]
-        rank = len(layer.A)
-        of_inputs = layer.V @ torch.linalg.pinv(last.V)
-        of_outputs = layer.U.T @ torch.linalg.pinv(last.U.T)
-        of_slice = of_inputs[:rank, :rank]
-        A, B, K = last.velocities
-        layer.velocities = [of_slice @ A, B @ of_slice.T, of_outputs @ K @ of_inputs.T]
 
 
 # ---------------------------------------------------------------- the coordinator

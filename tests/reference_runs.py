@@ -2,7 +2,7 @@
 
 Release 0.5.0 began a plain, a secure and a private classifier, 0.6.0 a plain and a secure language model, and 0.7.0 the
 same with recipe 5, which has planned rounds and no exchange. In those of 0.8.1, a small site also skips rounds.
-That of 0.8.6 has few records, so that its sites correct their drift. That of 0.8.7 has step weights in a secure sum.
+That of 0.8.6 has the rule for few records. That of 0.8.7 has step weights in a secure sum.
 Those of 0.8.9, 0.9.0 and 0.10.0 have all rules that their `init` writes.
 `python tests/reference_runs.py MODE` has that release write tests/stored/reference-MODE.tar.gz. An archive holds the
 state folders of the coordinator and five sites at two stops: in the first exchange of head statistics or sketches, and

@@ -39,7 +39,7 @@ MEASURED_DEFAULT = {
         "replay": True,
     },
 }
-MEASURED_ROUNDS = {"passes": 3, "max_passes": 60, "min_records": 256, "skip_small_sites": True, "adapt_to_size": True}
+MEASURED_ROUNDS = {"passes": 3, "max_passes": 60, "min_records": 256, "skip_small_sites": True}
 
 
 def measured(name):

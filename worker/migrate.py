@@ -22,6 +22,7 @@ EARLIER_SPLIT_RULE = {
     "has_read_identifiers": True,
 }
 ROTATED_ERROR = "rotated-"  # begins the name of a carried error, except that of 0.7.0, which lacks the rotation
+KEPT_MOMENTUM = "momentum"  # a folder that sites kept up to 0.12.0; it follows from their records, and is deleted
 RETIRED_OF_MUON_PLAN = {"uses_moments": False}  # the digest that the members of a secure sum compare still covers it
 # Egress logs may list basis sketches, as entries of this kind, and input moments, under this key of an update's report.
 SKETCH = "sketch"

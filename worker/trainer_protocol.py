@@ -119,14 +119,6 @@ class RemainderFile:
 
 
 @dataclass(frozen=True)
-class MomentumFiles:
-    """Where a training reads the last round's momentum, and where it writes its own."""
-
-    earlier: str  # empty: it starts without
-    latest: str
-
-
-@dataclass(frozen=True)
 class Train:
     """Request: train the slice in `slice_path` and write the factors to `update_path` in the wire dtype."""
 
@@ -150,7 +142,6 @@ class Train:
     time_limit: TimeLimit | None = None  # None: take all steps
     cursor: Cursor | None = None  # None: the plan alone selects the examples
     checkpoint_dir: str = ""  # for this task's checkpoints; empty: it takes none
-    momentum: MomentumFiles | None = None  # None: the optimizer keeps nothing between rounds
 
 
 @dataclass(frozen=True)

@@ -220,16 +220,15 @@ def _statistics_bytes(inputs: PlanInputs) -> int:
     return 0 if inputs.setting.is_private else size_bytes
 
 
-def _drift_disk_bytes(inputs: PlanInputs, site_rank: int) -> int:
+def _drift_disk_bytes(inputs: PlanInputs) -> int:
     """Return the size of the two results and the drift that a site keeps (worker/agent/drift_store.py)."""
     training = inputs.config.training
     rank = inputs.setting.extra_core_rank
     spec = AdapterSpec(inputs.spec.modules)
     corrects_drift = training.drift_correction and training.core_optimizer == "muon" and training.optimizer != "muon"
-    if not (rank and (corrects_drift or inputs.has_few_records)) or inputs.setting.is_private:
+    if not (rank and corrects_drift) or inputs.setting.is_private:
         return 0
-    result = Layout(spec, rank + site_rank if inputs.has_few_records else rank)
-    return 2 * result.size_bytes + Layout(core_spec(spec, rank), rank).size_bytes
+    return 2 * Layout(spec, rank).size_bytes + Layout(core_spec(spec, rank), rank).size_bytes
 
 
 def _download_bytes(inputs: PlanInputs, rank: int) -> int:
@@ -269,7 +268,7 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
         patch_bytes=patch,
         update_bytes=update_bytes,
         statistics_bytes=_statistics_bytes(inputs),
-        drift_disk_bytes=_drift_disk_bytes(inputs, rank),
+        drift_disk_bytes=_drift_disk_bytes(inputs),
         footprint=step,
         least_bytes=one_by_one.total_bytes,
         measured_bytes=max((each.base_bytes + rank * each.bytes_per_rank for each in measured), default=0),

@@ -46,7 +46,6 @@ class PlanInputs:
     links: Links = Links()
     records_per_person: float = 1.0
     cores: Cores = field(default_factory=Cores)
-    has_few_records: bool = False  # see Training.has_few_records
     growth: float = 1.0  # the largest factor by which the coordinator may lengthen the run
 
     @property

@@ -19,7 +19,7 @@ from raflora.cli.planning.dp_forecast import forecast_private, private_json, pri
 from raflora.cli.planning.gpu_choice import Gpu, choose_for_gpu
 from raflora.cli.planning.inputs import Links, PlanInputs
 from raflora.cli.planning.round_time import Cores
-from raflora.cli.planning.rounds import with_planned_rounds, with_sized_training
+from raflora.cli.planning.rounds import with_added_passes, with_planned_rounds
 from raflora.cli.planning.sums_forecast import forecast_sums
 from raflora.cli.planning.tables import PlanAssumptions, plan_json, plan_screen
 from raflora.cli.planning.whole_time import Timings, whole_time
@@ -336,10 +336,10 @@ def _source_of(model: str, *, offline: bool) -> str:
 
 def _print_plan(inputs: PlanInputs, census: ResolvedSites, extras: _Extras, format: Format) -> None:
     budget = extras.budget
-    inputs, on_size = with_sized_training(inputs)
+    inputs, on_passes = with_added_passes(inputs)
     inputs, on_rounds = with_planned_rounds(inputs)
     answer = plan_federation(inputs)
-    notes = census.notes + on_size + on_rounds
+    notes = census.notes + on_passes + on_rounds
     private = None
     sums = None
     has_noised_sums = inputs.config.aggregation.protection is Protection.PRIVATE

@@ -8,7 +8,6 @@ from raflora.common.recipe.round_plan import evaluation_interval, plan_rounds
 from raflora.common.tasks import CUSTOM
 from raflora.coordinator.federation.state import Client
 from raflora.coordinator.federation.transitions.extension import most_passes
-from raflora.coordinator.federation.transitions.sizing import sized, sizing_sentence
 from raflora.coordinator.federation.workload import initial_workload
 from raflora.coordinator.settings_rules import passes_of, rules_of
 
@@ -23,26 +22,22 @@ _EXTENSION = (
 _REPEATED = " That setting is {limit:g}, but a pass trains the records of a small site several times."
 
 
-def with_sized_training(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]]:
-    """Return the inputs with the passes that the sites would make, and any note on how the coordinator adapts them."""
+def with_added_passes(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]]:
+    """Return the inputs with the factor by which the run may grow, and any note on that."""
     config = inputs.config
     rules = rules_of(config)
     if not (rules.planning and rules.training) or inputs.setting.is_private or config.model.task == CUSTOM:
         return inputs, ()
     is_known = all(site.knows_examples for site in inputs.sites)
     records = [site.profile.num_examples for site in inputs.sites if is_known]
-    training = sized(rules.training, rules, records, min(site.rank for site in inputs.sites))
-    passes = training.passes or 0.0
-    most = 0.0 if rules.finish_in_seconds else most_passes(rules.planning, training, records)
+    passes = rules.training.passes or 0.0
+    most = 0.0 if rules.finish_in_seconds else most_passes(rules.planning, rules.training, records)
+    if most <= passes:
+        return inputs, ()
     limit = rules.planning.max_passes or 0.0
     repeated = _REPEATED.format(limit=limit) * (limit - most >= 1)
-    notes = (_EXTENSION.format(passes=passes, most=most, times=most / passes) + repeated,) if most > passes else ()
-    inputs = replace(inputs, growth=most / passes) if notes else inputs
-    if not training.has_few_records:
-        return inputs, notes
-    config = config.model_copy(update={"rounds": config.rounds.model_copy(update={"passes": training.passes})})
-    note = f"{sizing_sentence(rules.training, training, sum(records)).capitalize()}."
-    return replace(inputs, config=config, has_few_records=True), (note, *notes)
+    note = _EXTENSION.format(passes=passes, most=most, times=most / passes) + repeated
+    return replace(inputs, growth=most / passes), (note,)
 
 
 def with_planned_rounds(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]]:

@@ -44,24 +44,13 @@ def local_result(received: Mapping[str, Factors], cores: Mapping[str, Array]) ->
     return result
 
 
-def with_trained_slice(result: Factors, received: Factors, trained: Factors) -> Factors:
-    """Return a module's `local_result` with the trained slice in place of the received one, at the sum of the ranks.
-
-    A slice that Muon trains moves as far as the core, so its change counts too.
-    """
-    columns = result.lora_B.copy()
-    columns[:, : trained.rank] -= received.lora_B[:, : trained.rank]
-    return with_remainder(trained, Factors(result.lora_A, columns))
-
-
 def drift_of(received: Mapping[str, Factors], result: Mapping[str, Factors], recipe: Recipe = FOURTH) -> Drift:
     """Return this round's drift, from the received adapter and the site's `local_result` of the round before."""
     drift = {}
     with single_threaded_blas():
         for name, factors in received.items():
             units = directions_of(name, factors)
-            # Recipe 5's replica is not quite orthogonal, so both sides are projected alike.
-            new = _projected(factors, units) if recipe.drift_includes_slice else np.diag(strengths_of(factors))
+            new = np.diag(strengths_of(factors))
             drift[name_of_core(name)] = np.float32(recipe.drift_share) * (new - _projected(result[name], units))
     return drift
 

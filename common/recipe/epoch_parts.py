@@ -11,7 +11,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.step_size import step_for_parts
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 
 
@@ -49,8 +48,7 @@ def plan_for_site(plan: TrainingPlan, num_examples: int, min_examples: int = 1) 
         return replace(plan, epoch_parts=0)
     parts = parts_of(num_examples, plan.epoch_parts, plan.batch_size)
     count = len(parts) if min(map(len, parts)) >= min_examples else 1
-    rate, step = step_for_parts(plan, count)
-    return replace(plan, learning_rate=rate, muon_step=step, epoch_parts=count)
+    return replace(plan, epoch_parts=count)
 
 
 def _current_part(plan: TrainingPlan, num_examples: int) -> range:

@@ -1,4 +1,4 @@
-"""The strength of server momentum, and what makes up for its absence. Pure."""
+"""The strength of server momentum. Pure."""
 
 from collections.abc import Sequence
 from math import sqrt
@@ -16,8 +16,3 @@ def server_momentum(recipe: Recipe, num_examples: Sequence[int], num_classes: in
     sites = sum(num_examples) ** 2 / sum(count**2 for count in num_examples)
     without = recipe.few_classes_sites if 2 <= num_classes < recipe.few_classes else recipe.sites_without_momentum
     return min(recipe.max_momentum, max(0.0, 1.0 - sqrt(without / sites)))
-
-
-def factor_without_momentum(recipe: Recipe, num_examples: Sequence[int]) -> float:
-    """Return the factor on both the learning rate and the passes that makes up for the lack of server momentum."""
-    return round(1 / sqrt(1 - server_momentum(recipe, num_examples)), 1)

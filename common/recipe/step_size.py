@@ -1,6 +1,6 @@
 """The size of Muon's step, and what follows from it: how far a round can move a core matrix, and the core's weight.
 
-With the orthogonalized momentum O, a step is K -= step_size(factors) O. The coordinator, the site and the optimizer
+With the orthogonalized momentum O, a step is K -= step_size(factors) O. The coordinator and the optimizer
 each know some of the factors, and multiply them in through this module. Only the last two depend on the site's data
 (worker/trainer/optim/muon.py). They are at most 1, so everybody knows how far a round can move a core.
 """
@@ -26,8 +26,6 @@ class StepFactors:
     sites: float = 1.0  # less if few sites correct their drift
     rounds: float = 1.0  # less if the coordinator has divided the passes into more rounds
     limit: float = inf  # on the product up to here
-    # The site's, for the whole round
-    parts: float = 1.0  # less at a site with fewer parts than planned, which makes more epochs (`step_for_parts`)
     # The optimizer's, for one step (`scheduled_factors`)
     warmup: float = 1.0
     length: float = 1.0  # less in a round of many steps
@@ -40,8 +38,7 @@ def step_size(factors: StepFactors) -> Any:
     """Return the spectral norm of the step. Another order of the product would change the last bits of adapters."""
     product = factors.rate * factors.skew * factors.ratio * factors.sites
     planned = min(product * factors.rounds, factors.limit)
-    at_site = planned * factors.parts
-    scheduled = at_site * factors.warmup * factors.length
+    scheduled = planned * factors.warmup * factors.length
     return scheduled * factors.layer * factors.damping * factors.slope
 
 
@@ -67,12 +64,6 @@ def planned_step(recipe: Recipe, facts: RoundFacts) -> float:
         limit=MAX_MUON_STEP,
     )
     return float(step_size(factors))
-
-
-def step_for_parts(plan: TrainingPlan, num_parts: int) -> tuple[float, float]:
-    """Return the learning rate and `muon_step` of a site with so many parts. Shorter steps keep it from overfitting."""
-    factor = sqrt(num_parts / plan.epoch_parts)
-    return factor * plan.learning_rate, step_size(StepFactors(plan.muon_step, parts=factor))
 
 
 def scheduled_factors(plan: TrainingPlan, done: int, steps: int) -> StepFactors:

@@ -90,11 +90,9 @@ class Recipe:
     orthogonal_half_signal: float = 1.0  # takes the place of `half_step_signal`
 
     # The rules that recipe 5, the default of language and vision-language models, turns on
-    drift_includes_slice: bool = False  # the slice's change counts too, and the directions need not be orthogonal
     nesterov_momentum: bool = False  # the sites start from where the momentum will carry the adapter
     clips_by_factor: bool = False  # lora_A, lora_B and the cores are each judged against their own median
     unit_rows: bool = False  # a slice's lora_A has rows of unit length; False: both factors have equal lengths
-    keeps_momentum: bool = False  # a site keeps Muon's momentum between rounds
     splits_epochs: bool = False  # `training.epoch_parts` applies
     transfers_changes: bool = False  # `adapter.transfer = "changes"` applies
     ends_with_local_pass: bool = False  # a site personalizes by one more pass of the rounds' task
@@ -108,15 +106,10 @@ class Recipe:
     full_round_steps: float = 4.0  # the noise of S steps grows with sqrt(S), so a round with more takes shorter ones
     orthogonalizations: float = 3.0  # more would also raise a gradient's weakest directions, which are mostly noise
 
-    # Momentum that a site keeps between rounds (kept_momentum.py)
-    momentum_projection: float = 8.0  # the values per direction from which the next round estimates their rotation
-    momentum_ridge: float = 1e-3  # of that estimate, relative to a direction's squared length
-
     # Rounds (round_plan.py) and their transfers
     min_round_blocks: float = 4.0  # at the largest site, since AdamW starts anew in each round
     overhead_share: float = 0.1  # of a round's time, for transfers and aggregation
     full_rate_rounds: float = inf  # the noise of R rounds grows with sqrt(R), so a longer run has a lower rate
-    few_records: float = 768.0  # for `rounds.adapt_to_size`; fewer do not fill three rounds of 256
 
     def rank_factor(self, rank_share: float) -> float:
         """Return the factor on the steps of lora_B and the core. A step in fewer directions is longer."""
@@ -134,10 +127,8 @@ _FIFTH = replace(
     core_share=0.5,
     largest_step=16.0,
     unit_rows=True,
-    keeps_momentum=True,
     nesterov_momentum=True,
     clips_by_factor=True,
-    drift_includes_slice=True,
     # It gains more from short rounds, and moves fewer bytes in each.
     splits_epochs=True,
     min_round_blocks=1.0,
@@ -165,7 +156,6 @@ _COORDINATOR_ONLY = (
     "clips_by_factor",
     "min_round_blocks",
     "overhead_share",
-    "few_records",
     "transfers_changes",
 )
 _NAMED_AS_THEY_ARE = ("1", "2", "3")

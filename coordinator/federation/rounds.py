@@ -228,11 +228,6 @@ class OpenRound:
         return changed
 
     @property
-    def has_few_records(self) -> bool:
-        """See `Training.has_few_records`."""
-        return self.training is not None and self.training.has_few_records
-
-    @property
     def step(self) -> MaskedStep:
         """The current step of the round."""
         return self.assignments[0].step if self.assignments else MaskedStep.WORK

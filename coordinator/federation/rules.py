@@ -65,7 +65,6 @@ class Planning:
     overhead_share: float = FOURTH.overhead_share
     skips_small_sites: bool = False
     min_records: int | None = None  # per round, at all sites together
-    few_records: int | None = None  # below it, transitions/sizing.py applies
     max_passes: float | None = None  # up to which transitions/extension.py raises the passes
     trains_until_learned: bool = False  # common/recipe/run_length.py applies
 

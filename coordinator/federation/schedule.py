@@ -28,7 +28,7 @@ class Training:
     # With `rounds.passes`, each site continues where it stopped. 0: the operator has fixed the rounds since.
     passes: float | None = None
     is_below_block: bool = False  # when the rounds were planned, they were too short for the smallest site
-    has_few_records: bool = False  # drift correction takes the place of server momentum (transitions/sizing.py)
+    is_outdated: bool = False  # chosen under rules that are gone (transitions/upgrades.py)
     cooled_rounds: int = 0  # of the run that the operator has continued; the cooldown takes a third of the others
 
     @property

@@ -181,7 +181,7 @@ def pending(state: State) -> tuple[Command, ...]:
         Aggregate(
             *inputs,
             state.freezes_head,
-            "" if opened.has_few_records else state.earlier_digest,
+            state.earlier_digest,
             training=opened.training,
             measures_change=measures,
             head=state.head,

@@ -1,6 +1,6 @@
 """JSON encoding of events and snapshots, which must stay readable across restarts and versions.
 
-Field names and event kinds can never change, and a new field needs a default. Unknown kinds and fields are rejected
+A field changes its name only through migrate.py, and a new one needs a default. Unknown kinds and fields are rejected
 with an error that names them.
 """
 
@@ -36,7 +36,7 @@ def event_of(entry: Entry) -> Event:
             f"journal entry {entry.sequence}: unknown event {entry.kind!r}; run the newer version that wrote it"
         )
     try:
-        event = kind.validate_json(entry.body, extra="forbid")
+        event = kind.validate_json(migrate.current_json(entry.body), extra="forbid")
     except ValidationError as error:
         raise CorruptStore(f"journal entry {entry.sequence}: {_describe_mismatch(error, entry.kind)}") from None
     return migrate.current_event(event)
@@ -54,7 +54,7 @@ def snapshot_of(state: State) -> str:
 def state_of(snapshot: str) -> State:
     """Decode a snapshot. Raises CorruptStore if this version cannot read it."""
     try:
-        state = _STATE.validate_json(snapshot, extra="forbid")
+        state = _STATE.validate_json(migrate.current_json(snapshot), extra="forbid")
     except ValidationError as error:
         raise CorruptStore(f"journal snapshot: {_describe_mismatch(error, 'state')}") from None
     return migrate.current_state(state)

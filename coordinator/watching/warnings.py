@@ -126,7 +126,7 @@ def ignored_settings(config: CoordinatorConfig) -> tuple[str, ...]:
         "core_optimizer": "core_optimizer" in training.model_fields_set and training.core_optimizer == "adamw",
     }
     return tuple(
-        f'training.{name} has no effect with training.optimizer = "muon"; it needs `raflora init --recipe 4`'
+        f'training.{name} has no effect with training.optimizer = "muon"; delete it'
         for name in is_given
         if is_given[name] and training.optimizer == "muon"
     )

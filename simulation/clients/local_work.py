@@ -43,7 +43,6 @@ class LocalTask:
     drift: Drift = field(default_factory=dict)  # for the core matrices, if the client trained in the round before
     checkpoint_steps: tuple[int, ...] = ()  # the steps after which a copy of the adapter is kept
     blocks: RoundBlocks | None = None  # of a client that continues where it stopped
-    momentum: bytes = b""  # that of the client's update in the round before
     uses_flashcards: bool = False  # as in a federation that counts facts
 
 
@@ -76,7 +75,6 @@ class LocalUpdate:
     metrics: Mapping[str, float] = field(default_factory=dict)
     seconds: float = 0.0
     checkpoints: tuple[Adapter, ...] = ()  # one for each of the task's checkpoint_steps
-    momentum: bytes = b""  # the optimizer's state, if the recipe keeps it
 
 
 @dataclass(frozen=True)

@@ -49,7 +49,6 @@ from raflora.worker.trainer.measuring.fact_check import check_facts
 from raflora.worker.trainer.measuring.head_statistics import collect_statistics
 from raflora.worker.trainer.measuring.losses import evaluate
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
-from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.replay.source import ReplaySource
 from raflora.worker.trainer.replay_term import Conversations
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
@@ -102,7 +101,6 @@ class TorchWork:
             uses_dp_sgd=task.privacy is not None,
         )
         checkpoints: dict[int, Adapter] = {}
-        kept = KeptMomentum(task.momentum)
 
         def keep(step: int, *_: object) -> None:
             if step in task.checkpoint_steps and step not in checkpoints:
@@ -117,16 +115,13 @@ class TorchWork:
             pruning=Pruning(method.prune_share, method.prune_penalty) if method.prune_penalty > 0.0 else None,
             replay=replay,
             flashcards=deck,
-            momentum=kept,
         )
         update, outcome = train_slice(self.model, own, _training_of(task), report=keep, options=options)
         train_loss = outcome.metrics["train_loss"]
         if not self._has_trained:
             self._has_trained = True
             freeze_imports()  # what the first training has imported is long-lived too
-        return LocalUpdate(
-            update, train_loss, outcome.metrics, outcome.seconds, tuple(checkpoints.values()), kept.latest
-        )
+        return LocalUpdate(update, train_loss, outcome.metrics, outcome.seconds, tuple(checkpoints.values()))
 
     def records(self, indices: Indices) -> Sequence[Example]:
         """Return these examples of the training data."""

@@ -1,20 +1,18 @@
-"""What simulated clients keep between two rounds, as part of a run's checkpoint: their drifts and their momentum."""
+"""The drifts that simulated clients keep between two rounds, as part of a run's checkpoint."""
 
 from collections.abc import Mapping, Sequence
 from functools import cache
 
-import numpy as np
 from safetensors.numpy import load, save
 
 from raflora.common.lora.adapter import Adapter, Array, Factors
-from raflora.common.lora.drift import Drift, drift_of, local_result, received_factors, with_trained_slice
+from raflora.common.lora.drift import Drift, drift_of, local_result, received_factors
 from raflora.coordinator.aggregation.round import EffectiveUpdate
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.engine.transfers import RoundTransfers
 
 type Drifts = Mapping[str, Drift]  # by client id
-type Momenta = Mapping[str, bytes]  # by client id
 
 
 def next_drifts(
@@ -35,8 +33,6 @@ def next_drifts(
     for update in updates:
         old, new = received(update.adapter.rank)
         result = local_result(old, update.adapter.tensors)
-        if manifest.recipe.drift_includes_slice:
-            result = {name: with_trained_slice(result[name], old[name], update.adapter.modules[name]) for name in old}
         drifts[update.client_id] = drift_of(new, result, manifest.recipe)
     return drifts
 
@@ -53,13 +49,3 @@ def drifts_of(content: bytes) -> Drifts:
         client, _, name = key.partition("/")
         drifts.setdefault(client, {})[name] = matrix
     return drifts
-
-
-def momenta_content(momenta: Momenta) -> bytes:
-    """Serialize the clients' files as one."""
-    return save({client: np.frombuffer(file, np.uint8) for client, file in momenta.items()})
-
-
-def momenta_of(content: bytes) -> Momenta:
-    """Deserialize the output of `momenta_content`."""
-    return {client: file.tobytes() for client, file in load(content).items()}

@@ -20,7 +20,7 @@ from raflora.simulation.clients.distribution import AdapterDistributor, Received
 from raflora.simulation.clients.local_work import BaseChange, LocalWork, StatisticsWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.base_change import base_content
-from raflora.simulation.engine.drift import Drifts, Momenta, drifts_content, momenta_content
+from raflora.simulation.engine.drift import Drifts, drifts_content
 from raflora.simulation.engine.traffic import BaseDownloads, download_bytes
 from raflora.simulation.engine.transfers import RoundTransfers, TransferFiles
 from raflora.simulation.experiment import PrivacySection
@@ -67,7 +67,6 @@ class Checkpoint:
     earlier: Adapter | None = None  # the global adapter before `adapter`, while server momentum needs it
     drifts: Drifts = field(default_factory=dict)  # of the clients that trained in the last round
     positions: Mapping[str, float] = field(default_factory=dict)  # with `rounds.passes`, in each client's records
-    momenta: Momenta = field(default_factory=dict)  # of the clients that trained in the last round
     transfers: TransferFiles | None = None  # with `adapter.transfer = "changes"`
 
     @property
@@ -81,8 +80,6 @@ class Checkpoint:
             yield "base_digest", base_content(self.base)
         if self.drifts:
             yield "drifts_digest", drifts_content(self.drifts)
-        if self.momenta:
-            yield "momenta_digest", momenta_content(self.momenta)
         if self.transfers:
             yield "transfers_digest", self.transfers.content
 

@@ -109,7 +109,6 @@ class _RoundDriver(Driver):
         super().__init__(setup, checkpoint)
         self._trained: dict[str, Trained] = {}  # under secure aggregation, by client
         self._positions: dict[str, float] = {}  # after the updates of the current attempt
-        self._momenta: dict[str, bytes] = {}
         self._whitening = b""  # between the sums of a private head, which all precede the first checkpoint
         self._started = time.perf_counter()
         self._cpu_started = time.process_time()
@@ -208,7 +207,6 @@ class _RoundDriver(Driver):
         clients = {client.client_id: client for client in setup.population}
         state = self.checkpoint.state
         handout = self._transfers or AdapterDistributor(manifest, self.checkpoint.adapter)
-        is_repeated_sum = manifest.protection.is_masked and opened.attempt > 1  # see worker/agent/momentum_store.py
         for_rank = cache(handout.for_rank)
         tasks = {}
         for assignment in order:
@@ -238,7 +236,6 @@ class _RoundDriver(Driver):
                 extra_core_rank=manifest.extra_core_rank,
                 privacy=privacy_of(setup.privacy, plan, client.num_examples, opened.num_rounds),
                 drift=self.checkpoint.drifts.get(client_id, {}),
-                momentum=b"" if is_repeated_sum else self.checkpoint.momenta.get(client_id, b""),
                 uses_flashcards=counts_facts(manifest),
                 blocks=round_blocks(cursor, plan, client.num_examples) if continues else None,
             )
@@ -248,8 +245,6 @@ class _RoundDriver(Driver):
     def _train_client(self, task: LocalTask) -> tuple[LocalUpdate, int]:
         """Train one client. Return its update and its rank after pruning."""
         trained = self.setup.work.train(task)
-        if trained.momentum and task.plan.recipe.keeps_momentum:
-            self._momenta[task.client.client_id] = trained.momentum
         share = task.method.prune_share
         if share == 0.0:
             return trained, trained.adapter.rank
@@ -331,7 +326,6 @@ class _RoundDriver(Driver):
             earlier=previous if state.known_rules.has_momentum and state.round else None,
             drifts=self._next_drifts(merged.adapter, replica, inputs),
             positions={**self.checkpoint.positions, **self._positions},
-            momenta=self._momenta,
         )
         record = {
             "report": report.to_json(),
@@ -369,8 +363,7 @@ class _RoundDriver(Driver):
     def _next_drifts(self, merged: Adapter, replica: ReplicaRecord | None, inputs: Sequence[EffectiveUpdate]) -> Drifts:
         manifest = self.setup.manifest
         at = self.checkpoint
-        has_few_records = at.state.open is not None and at.state.open.has_few_records
-        if self.setup.is_private or not (manifest.corrects_drift or has_few_records):
+        if self.setup.is_private or not manifest.corrects_drift:
             return {}
         after = RoundTransfers(manifest, merged, replica, at.transfers) if self._transfers else merged
         return next_drifts(manifest, self._transfers or at.adapter, after, inputs)
@@ -396,7 +389,6 @@ class SimulatedRecord:
     seconds: float  # wall-clock time on this machine; informational only
     drifts_digest: str = ""  # the digest of the clients' drifts for the next round; empty if there are none
     transfers_digest: str = ""  # likewise, of the TransferFiles
-    momenta_digest: str = ""  # likewise
 
 
 def _drops_out(setup: Setup, opened: OpenRound, client_id: str) -> bool:

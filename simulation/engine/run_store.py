@@ -28,7 +28,7 @@ from raflora.coordinator.stores.event_codec import entry_of, event_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.lock import StateLock, lock_state_folder
 from raflora.simulation.engine.base_change import base_of
-from raflora.simulation.engine.drift import drifts_of, momenta_of
+from raflora.simulation.engine.drift import drifts_of
 from raflora.simulation.engine.driver import Checkpoint, CheckpointUpdate
 from raflora.simulation.engine.traffic import BaseDownloads
 from raflora.simulation.engine.transfers import TransferFiles
@@ -102,9 +102,7 @@ class RunStore:
             return decode(read(digest), layout, whose=f"{self._folder}: the newest adapter")
 
         measured = json.loads(state.history[-1].report_json)["simulation"] if state.history else {}
-        base, drifts, momenta, transfers = (
-            measured.get(f"{name}_digest", "") for name in ("base", "drifts", "momenta", "transfers")
-        )
+        base, drifts, transfers = (measured.get(f"{name}_digest", "") for name in ("base", "drifts", "transfers"))
         return Checkpoint(
             state=state,
             now=now,
@@ -113,7 +111,6 @@ class RunStore:
             downloads=downloads,
             earlier=adapter_of(state.earlier_digest) if state.earlier_digest else None,
             drifts=drifts_of(read(drifts)) if drifts else {},
-            momenta=momenta_of(read(momenta)) if momenta else {},
             transfers=TransferFiles.from_content(read(transfers)) if transfers else None,
         )
 

@@ -41,7 +41,6 @@ from raflora.worker.trainer_protocol import (  # noqa: E402
     Evaluate,
     EvaluationPlan,
     Load,
-    MomentumFiles,
     Privacy,
     Train,
 )
@@ -159,7 +158,7 @@ def test_eight_bits_are_refused(tmp_path: Path) -> None:
 
 
 async def served(folder: Path, offload: str, *, processes: int = 1, is_killed: bool = False) -> Any:
-    """Let a trainer process train two rounds with replay and momentum, and answer. Return the change and the loss."""
+    """Let a trainer process train two rounds with replay, and answer. Return the change and the loss."""
     own = folder / f"{offload}-{processes}"
     own.mkdir()
     rows = str(folder / "rows.jsonl")
@@ -185,9 +184,8 @@ async def served(folder: Path, offload: str, *, processes: int = 1, is_killed: b
         await asyncio.to_thread((own / "0").write_bytes, encode(start))
         plan = replace(MUON, local_steps=6, uses_replay=True)
         for number in (0, 1):
-            momentum = MomentumFiles(str(own / "momentum-0") * number, str(own / f"momentum-{number}"))
             request = Train(str(own / str(number)), str(own / str(number + 1)), 4, 1.0, "float32", plan)
-            request = replace(request, momentum=momentum, checkpoint_dir=str(own / f"checkpoints-{number}"))
+            request = replace(request, checkpoint_dir=str(own / f"checkpoints-{number}"))
             steps: list[int] = []
             if is_killed and number:
                 with pytest.raises(TrainerDied):

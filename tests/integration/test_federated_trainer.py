@@ -65,12 +65,14 @@ async def test_a_trainer_with_a_custom_loss_takes_part(tmp_path: Path) -> None:
     assert (tmp_path / "kept/adapter_model.safetensors").is_file()
 
 
-async def test_a_trainer_keeps_its_momentum_in_recipe_5_beside_a_plain_loop(tmp_path):
+async def test_a_trainer_takes_part_in_recipe_5_beside_a_plain_loop_and_deletes_a_kept_momentum(tmp_path):
     class Watching(TrainerCallback):
         def on_train_begin(self, *_, **__):
             files.append(len(list(tmp_path.glob("ada/momentum/*"))))
 
     files = []
+    (tmp_path / "ada/momentum").mkdir(parents=True)
+    (tmp_path / "ada/momentum/0123456789abcdef-1.bin").touch()
     base = save_bert(tmp_path / "base")
     adapter = {**HEAD, "core": True, "download": "whole", "transfer": "changes"}
     config = custom_federation(tmp_path, adapter=adapter, training__optimizer="muon")
@@ -82,7 +84,7 @@ async def test_a_trainer_keeps_its_momentum_in_recipe_5_beside_a_plain_loop(tmp_
             partial(plain_loop, site_file(tmp_path, "bob", address, 2), model_in(base)),
         )
         rounds = (await observer.status.ListRounds(status_pb2.ListRoundsRequest())).rounds
-    assert (files, [len(each.contributions) for each in rounds]) == ([0, 1], [2, 2])
+    assert (files, [len(each.contributions) for each in rounds]) == ([0, 0], [2, 2])
 
 
 async def test_a_trainer_that_runs_out_of_time_uploads_what_it_has(tmp_path, caplog):

@@ -106,7 +106,7 @@ async def test_a_group_takes_the_steps_of_one_process(optimizer, shard_base, tmp
             model={"base_model": "llama", "task": "causal-lm"},
             adapter={**written["adapter"], "target_modules": ["v_proj"], "wire_dtype": "float32"},
             training={**written["training"], "batch_size": 2},  # so that the epoch has parts
-            rounds__num_rounds=2 if written["training"].get("optimizer") == "muon" else 1,  # it keeps a momentum
+            rounds__num_rounds=2 if written["training"].get("optimizer") == "muon" else 1,  # it carries an error
             rounds__min_clients=1,
         )
         async with serving(config) as address, observing(address) as observer:

@@ -57,23 +57,3 @@ def test_plan_states_the_memory_of_personalization_only_if_it_uses_adamw(tmp_pat
     assert "Personalization needs" not in capsys.readouterr().out
     assert main([*plan, "--set", "model.task=dpo"]) == 0
     assert "Personalization needs up to 1.8 M" in capsys.readouterr().out  # 4 bytes x 128 x 7 layers x 512
-
-
-@pytest.mark.parametrize(
-    ("flags", "rank", "records", "change"),
-    [
-        ((), 32, 40, "has chosen a learning rate of 0.0011 "),
-        (("--passes=3",), 32, 40, "has chosen a learning rate of 0.0013 "),
-        ((), 8, 40, "has adapted how it combines their updates"),
-        (("--passes=3",), 8, 40, "has adapted how it combines their updates"),
-        ((), 8, 400, ""),
-    ],
-)
-def test_plan_states_the_rate_and_counts_the_drift_files_of_few_records(
-    tmp_path, capsys, *, flags, rank, records, change
-):
-    file = init(tmp_path, *flags)
-    assert main(["plan", str(file), "--model", str(tmp_path), "--sites", f"{rank}x9", f"--examples={records}"]) == 0
-    said = " ".join(capsys.readouterr().out.split())
-    sizing = f"{9 * records} records, so the coordinator {change}"
-    assert [words in said for words in (sizing, "drift files")] == [bool(change)] * 2, said

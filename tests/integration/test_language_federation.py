@@ -206,7 +206,7 @@ async def test_a_worker_of_recipe_5_that_is_killed_after_training_sends_the_same
         environment = {**os.environ, FAILPOINTS_VARIABLE: "kill@task.trained:2"}
         command = [sys.executable, "-m", "raflora", "worker", "--config", str(file)]
         killed = await asyncio.to_thread(subprocess.run, command, env=environment, check=False)
-        assert (killed.returncode, len(list(tmp_path.glob("killed/a/momentum/*")))) == (-signal.SIGKILL, 2)
+        assert killed.returncode == -signal.SIGKILL
         await work(settings_of(WorkerConfig, file))
 
     sent = []

@@ -17,7 +17,7 @@ Numbers have a tolerance, since another CPU rounds differently. Only these are l
 One value in the egress log must differ: 0.5.0 leaves the core matrices beside a slice out of an update's `num_tensors`.
 
 The language models of 0.6.0 cannot go on to the same bytes. They sent basis sketches and input moments, so their open
-exchange ends, and their open round starts again.
+exchange ends, and their open round starts again. So does that of the federations with the rule for few records.
 """
 
 import asyncio
@@ -49,11 +49,12 @@ BY_CHANCE = {"time", "aggregation_seconds", "lease_token", "previous", "signatur
 BY_CHANCE |= {"rounds_contributed"}  # of a site that joins again, before or after the open round has closed
 BY_ROUNDING = {"adapter_digest", "slice_digest", "replica"}
 TOLERANCES = {"recipe-5-plain": 0.01}  # of adapters; 0.7.0 expands a change to bfloat16
+FEW_RECORDS = [mode for mode in MODES if "few-records" in mode]
 UNMASKING = "open"  # the last step of a secure sum
 CONFIRMING = "confirm"  # the consistency round of a sum with shared noise
 
 
-@pytest.mark.parametrize("mode", [mode for mode in MODES if not mode.startswith("language")])
+@pytest.mark.parametrize("mode", [mode for mode in MODES if not (mode.startswith("language") or mode in FEW_RECORDS)])
 def test_a_stored_federation_goes_on_to_the_same_result(mode, tmp_path, monkeypatch):
     with tarfile.open(archive_of(mode)) as archive:
         archive.extractall(tmp_path, filter="tar")
@@ -104,6 +105,30 @@ def test_a_language_model_goes_on_without_sketches_and_moments(mode, tmp_path):
         state = tmp_path / stop / "ada/state"
         assert {each.epoch_parts for each in read_history(state).plans.values()} == {3}, "a round trains on no more"
         assert report_on(state, None).left.basis_sketches == (mode == "language-plain" or stop == "round")
+
+
+@pytest.mark.parametrize("mode", FEW_RECORDS)
+def test_few_records_go_on_at_the_usual_rate_without_drift_correction(mode, tmp_path):
+    with tarfile.open(archive_of(mode)) as archive:
+        archive.extractall(tmp_path, filter="tar")
+    then = outcome_in(tmp_path / "round", 0)
+    finish_today(mode, tmp_path)
+
+    today = outcome_in(tmp_path / "round", 0)
+    assert today["journal"][: len(then["journal"])] == then["journal"]
+    events = events_of(today["journal"])
+    kinds = [event["event"] for event in events]
+    assert kinds.count("RoundAbandoned") == 1
+    closed = [events[place - 1] for place, kind in enumerate(kinds) if kind == "AdapterPublished"]
+    assert [len(event["inputs"]) for event in closed] == [len(RANKS)] * 3
+    first, *_, last = (event["change"]["training"] for event in events if event["event"] == "TrainingChanged")
+    assert (first["is_outdated"], last["is_outdated"]) == (True, False)
+    assert first["learning_rate"] > last["learning_rate"] == 0.01
+    for site in RANKS:
+        assert today["sites"][site]["refusals"] == then["sites"][site]["refusals"]
+        plans = read_history(tmp_path / "round" / site / "state").plans
+        assert [plans[number].corrects_drift for number in (1, 2, 3)] == [True, False, False]
+        assert not (tmp_path / "round" / site / "state/drift").exists()
 
 
 def num_rounds_of(mode):

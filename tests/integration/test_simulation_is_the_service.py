@@ -217,18 +217,11 @@ async def assert_same_bytes(method, per_round, num_rounds, modules_to_save, tmp_
     assert len(set(real[2])) == num_rounds
     assert simulated == real
     assert bool(clipped_in(tmp_path / "real" / "journal.sqlite")) == ("max_change" in method)
-    assert not any((tmp_path / clients[0].client_id / name).exists() for name in ("drift", "momentum", "changes"))
+    assert not any((tmp_path / clients[0].client_id / name).exists() for name in ("drift", "changes"))
 
 
-@pytest.mark.parametrize(
-    ("method", "files"),
-    [
-        (CORRECTED, 1),
-        ({"preset": "init", "set": MUON}, 2),
-        ({"preset": "init", "set": MUON | {"recipe.keeps_momentum": 0}}, 1),
-    ],
-)
-def test_a_resumed_run_keeps_the_clients_state(method: Mapping[str, Any], files: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize("method", [CORRECTED, {"preset": "init", "set": MUON}])
+def test_a_resumed_run_keeps_the_clients_state(method: Mapping[str, Any], tmp_path: Path) -> None:
     def stop_after_round_one(progress: RunProgress) -> None:
         if progress.round == 1:
             raise InterruptedError
@@ -238,31 +231,9 @@ def test_a_resumed_run_keeps_the_clients_state(method: Mapping[str, Any], files:
     execute_run(plan, material, tmp_path / "whole")
     with pytest.raises(InterruptedError):
         execute_run(plan, material, tmp_path / "resumed", stop_after_round_one)
-    assert len(FileBlobs(tmp_path / "resumed" / "blobs").digests()) == 1 + files, "drifts, or momenta and transfers"
+    assert len(FileBlobs(tmp_path / "resumed" / "blobs").digests()) == 2, "the adapter, and drifts or transfers"
     execute_run(plan, material, tmp_path / "resumed")
     assert told_by(tmp_path / "resumed" / "journal.sqlite") == told_by(tmp_path / "whole" / "journal.sqlite")
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("preset", ["init", "init-secure"])
-async def test_real_sites_with_few_records_correct_their_drift_as_simulated_ones_do(preset, tmp_path):
-    plan = plan_of({"preset": preset, "set": MUON}, 3, 3)
-    material = material_in(tmp_path / "base")
-    work = material.work(8)
-    clients = make_population(material.train_labels, None, plan.experiment.clients, validation=0.2, seed=plan.key.seed)
-    config = coordinator_config(plan, material, clients, narrowest_layer=work.spec.largest_rank)
-    rounds = config.rounds.model_copy(update={"num_rounds": None, "passes": 3, "adapt_to_size": True})
-    training = config.training.model_copy(update={"local_steps": 0})
-    config = config.model_copy(update={"rounds": rounds, "training": training})
-
-    setup = Setup(Manifest.of(config, work.spec, work.base_model_digest), clients, work)
-    first = publish_next(setup, initialize_federation(setup).checkpoint).checkpoint
-    second, uncorrected = (publish_next(setup, each).checkpoint for each in (first, replace(first, drifts={})))
-    assert second.state.history[-1].adapter_digest != uncorrected.state.history[-1].adapter_digest
-    simulated = [record.adapter_digest for record in publish_next(setup, second).checkpoint.state.history]
-
-    await serve(served(config, tmp_path / "real", work), tmp_path, tmp_path / "base", clients)
-    assert told_by(tmp_path / "real" / "journal.sqlite")[2] == simulated
 
 
 @pytest.mark.parametrize("preset", ["init", "init-secure"])

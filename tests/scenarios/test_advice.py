@@ -26,7 +26,6 @@ SETTINGS = st.fixed_dictionaries(
         "max_passes": st.just(6),
         "num_rounds": st.just(4),
         "local_steps": st.just(5),
-        "adapt_to_size": st.just(True),
         "finish_in": st.just("1h"),
     },
 )

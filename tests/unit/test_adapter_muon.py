@@ -16,7 +16,6 @@ from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.custom.plan_overrides import applying_plan
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
-from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer.training_options import TrainingOptions
 from raflora.worker.trainer_protocol import Privacy
@@ -33,15 +32,8 @@ def model(tmp_path):
     return load_model(ModelConfig(path=str(save_distilbert(tmp_path)), device="cpu", offline=True), DISTILBERT_ORDER)
 
 
-def builtin(model, plan, momentum=None):
-    train(
-        model,
-        EXAMPLES,
-        plan,
-        collator=default_data_collator,
-        report=lambda *_: None,
-        options=TrainingOptions(momentum=momentum),
-    )
+def builtin(model, plan):
+    train(model, EXAMPLES, plan, collator=default_data_collator, report=lambda *_: None, options=TrainingOptions())
 
 
 def changes(model, plan=PLAN, scaling=1.0, trains=builtin, whole=None):
@@ -56,16 +48,6 @@ def changes(model, plan=PLAN, scaling=1.0, trains=builtin, whole=None):
         [after.modules[name].lora_B - factors.lora_B for name, factors in before.modules.items()],
         [after.tensors[name_of_core(name)] for name in before.modules],
     )
-
-
-def momentum_of_a_round(model):
-    kept = KeptMomentum()
-    continued(model, kept, plan=replace(PLAN, local_steps=4, batch_size=1, seed=2))
-    return KeptMomentum(kept.latest)
-
-
-def continued(model, kept, **given):
-    return changes(model, trains=partial(builtin, momentum=kept), **given)
 
 
 def distance(found, expected):
@@ -122,40 +104,19 @@ def test_a_frozen_factor_and_the_first_step_of_a_warmup_do_not_move(model):
 
 
 def test_a_users_trainer_takes_the_same_step(model, tmp_path):
-    kept = momentum_of_a_round(model)
-
     def own(model, plan):
         arguments = TrainingArguments(tmp_path, use_cpu=True, report_to="none", remove_unused_columns=False)
         trainer = Trainer(model.live, arguments, default_data_collator, EXAMPLES)
-        with applying_plan(trainer, plan, 8, kept):
+        with applying_plan(trainer, plan, 8):
             trainer.train()
 
-    for found, expected in zip(changes(model, trains=own), continued(model, kept), strict=True):
+    for found, expected in zip(changes(model, trains=own), changes(model), strict=True):
         assert distance(found, expected) < 0.05
 
 
-def test_the_kept_momentum_gives_the_same_step_in_reordered_and_flipped_directions(model):
-    kept = momentum_of_a_round(model)
-    whole = random_adapter(model.spec, 8)
-    turn = np.eye(8)[[1, 0, 3, 4, 5, 6, 7, 2]] * [1, -1, -1, 1, 1, -1, 1, 1]
-    modules = {name: Factors(turn @ each.lora_A, each.lora_B @ turn.T) for name, each in whole.modules.items()}
-    lora_A, lora_B, cores = continued(model, kept, whole=replace(whole, modules=modules))
-    turned_back = (
-        [turn[:2, :2].T @ each for each in lora_A],
-        [each @ turn[:2, :2] for each in lora_B],
-        [turn.T @ each @ turn for each in cores],
-    )
-    for found, expected, without in zip(turned_back, continued(model, kept), changes(model), strict=True):
-        assert distance(found, expected) < 0.01
-        assert distance(without, expected) > 0.3
-
-
-def test_zero_factors_and_zero_weights_leave_a_usable_momentum(model):
+def test_zero_factors_and_zero_weights_leave_a_usable_step(model):
     whole = random_adapter(model.spec, 8)
     modules = {name: Factors(each.lora_A, 0 * each.lora_B) for name, each in whole.modules.items()}
     next(iter(model.layers.values())).get_base_layer().weight.data.zero_()
-    kept = KeptMomentum()
-    for _ in range(2):
-        kept = KeptMomentum(kept.latest)
-        lora_A, lora_B, _ = continued(model, kept, whole=replace(whole, modules=modules))
-        assert (lengths(lora_A).any(), lengths(lora_B).all()) == (False, True)
+    lora_A, lora_B, _ = changes(model, whole=replace(whole, modules=modules))
+    assert (lengths(lora_A).any(), lengths(lora_B).all()) == (False, True)

@@ -12,10 +12,10 @@ from worker_site import train
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, initial_adapter, slice_adapter
 from raflora.common.lora.codec import WireDtype, encode
-from raflora.common.lora.core_matrix import balanced, directions_of
-from raflora.common.lora.drift import drift_of, local_result, received_factors, with_trained_slice
+from raflora.common.lora.core_matrix import balanced
+from raflora.common.lora.drift import drift_of, local_result, received_factors
 from raflora.common.lora.remainder import RemainderLayout, decode_remainder, quantize_adapter
-from raflora.common.recipe.versions import FOURTH, VERSIONS
+from raflora.common.recipe.versions import FOURTH
 from raflora.coordinator.federation.rounds import Kind, OpenRound
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.global_adapter.merging import change_rule
@@ -57,21 +57,7 @@ def test_the_drift_is_the_projected_difference_between_the_global_adapter_and_th
     np.testing.assert_allclose(found["q.core"], FOURTH.drift_share * u1.T @ difference @ v1.T, atol=1e-5)
 
 
-def test_in_recipe_5_the_slice_s_change_counts_and_the_directions_need_not_be_orthogonal():
-    generator = np.random.default_rng(0)
-    before, after, trained = (
-        Factors(generator.standard_normal((rank, 7), np.float32), generator.standard_normal((9, rank), np.float32))
-        for rank in (RANK, RANK, 1)
-    )
-    old, new = directions_of("q", before), directions_of("q", after)
-    own = trained.lora_B @ trained.lora_A + before.lora_B[:, 1:] @ before.lora_A[1:]
-    own += old.lora_B @ core(0)["q.core"] @ old.lora_A
-    expected = FOURTH.drift_share * new.lora_B.T @ (after.lora_B @ after.lora_A - own) @ new.lora_A.T
-    result = with_trained_slice(local_result({"q": before}, core(0))["q"], before, trained)
-    np.testing.assert_allclose(drift_of({"q": after}, {"q": result}, VERSIONS["5"])["q.core"], expected, atol=1e-4)
-
-
-def run_round(folder, number, terms=TERMS, stamp="", **changes):
+def run_round(folder, number, terms=TERMS, **changes):
     """Do what an assignment does around training, and return the drift that the trainer reads."""
     task = replace(task_of(train()), round=number, **changes)
     adapter = directions(number)[3]
@@ -79,7 +65,7 @@ def run_round(folder, number, terms=TERMS, stamp="", **changes):
     request = Train(
         str(folder / "slice"), str(folder / "update"), RANK, 1.0, "float32", task.plan, extra_core_rank=RANK
     )
-    store = DriftStore(folder, terms, task, stamp)
+    store = DriftStore(folder, terms, task)
     drift = read_drift(replace(request, drift_path=store.prepare(request)), SPEC)
     (folder / "update").write_bytes(encode(Adapter(adapter.modules, core(number))))
     store.keep(request)
@@ -101,9 +87,8 @@ def test_every_attempt_at_a_round_gets_the_drift_from_the_round_before(tmp_path)
         (3, {}),
         (2, {"discarded_rounds": (1,)}),
         (2, {"terms": replace(TERMS, manifest_digest="b" * 64)}),
-        (2, {"stamp": "b"}),
     ],
-    ids=["a missed round", "a rollback", "another federation", "other records"],
+    ids=["a missed round", "a rollback", "another federation"],
 )
 def test_there_is_no_drift_unless_the_adapter_follows_the_site_s_last_round(tmp_path, number, changes):
     run_round(tmp_path, 1)

@@ -53,7 +53,6 @@ def test_four_rounds_train_the_pinned_adapter(case):
     assert distance_to_pin(case, products_of(finished.adapter)) < tolerance_of(case)
     if "private" not in case:
         assert finished.state.training.skips_rounds == ("skipping" in case)
-        assert finished.state.training.has_few_records == ("few records" in case)
     pinned = json.loads(FILE.read_text())[case]
     if arithmetic() == pinned["arithmetic"]:
         assert digest_of(encode(finished.adapter)) == pinned["digest"]
@@ -69,20 +68,20 @@ def rules_in(settings):
 
 
 @pytest.mark.parametrize("model", MODELS)
-@pytest.mark.parametrize("protection", ["muon", "secure-muon", "private"])
+@pytest.mark.parametrize("protection", ["plain", "secure", "private"])
 def test_a_pin_has_what_init_writes_for_a_language_model(protection, model):
     written = rules_in(written_by_init("causal-lm", protection, *MODELS[model]))
     assert written in [rules_in(settings) for _, settings in CASES.values()], "add a case to tests/language_pins.py"
 
 
-def test_the_reference_federation_trains_the_adapter_of_what_init_writes():
+def test_the_reference_federation_trains_the_default_adapter_without_secure_aggregation_or_compression():
     case = [case for case in CASES if "uncompressed" in case and "secure" not in case][-1]
     setup = setup_of(case)
     work, model, examples = tiny_language_model(scale_of(case))
     sites = [(site, work.conversations_of(site)) for site in setup.population]
     products = reference_federation.federate(model, examples.train, examples.collator, setup.manifest, sites)
     assert distance_to_pin(case, products) < tolerance_of(case)
-    written = rules_in(written_by_init("causal-lm", "muon", *MODELS["small"]))
+    written = rules_in(written_by_init("causal-lm", "plain", *MODELS["small"]))
     assert all(rules_in(CASES[case][1])[name] == written[name] for name in ("aggregation", "training"))
 
 

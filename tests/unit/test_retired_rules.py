@@ -1,22 +1,29 @@
-"""Stored federations and settings files with input moments or basis sketches go on under today's rules."""
+"""Stored federations and settings files of training rules that are gone go on under today's rules."""
 
 import json
 from dataclasses import replace
 
 import pytest
 from coordinators import SPEC, config_of
-from rounds import ADA, BOB, after, founded, joins, opened, trains
+from planned_runs import Run
+from rounds import ADA, BOB, CEM, after, claims, founded, joins, opened, trains, uploads
 
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
-from raflora.coordinator.federation.requests import ChangeRules
+from raflora.coordinator.federation.events import TrainingChanged
+from raflora.coordinator.federation.evolve import evolve
+from raflora.coordinator.federation.requests import ChangeRules, RollBack
+from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.state import Phase
+from raflora.coordinator.federation.step import pending
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.settings_checks import check_unchanged
 from raflora.coordinator.settings_rules import rules_of
+from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 from raflora.worker.policy_config import SitePolicy
 
 CORES = {"adapter__download": "whole", "adapter__core": True, "training__core_optimizer": "muon"}
 RETIRED = {"adapter__core_merge": "moments", "adapter__bases": "data", "aggregation__wide_cores": True}
+RETIRED |= {"rounds__adapt_to_size": True}
 
 
 def test_a_manifest_keeps_its_bytes_and_its_parts_with_or_without_the_old_settings_file(tmp_path):
@@ -56,3 +63,39 @@ def test_only_the_first_start_after_the_upgrade_discards_a_closed_round():
     assert (opened(state).number, opened(state).attempt, opened(state).contributions) == (1, 2, ())
     state = after(*trains(ADA), start=state)
     assert after(restart, start=state) == state
+
+
+def upgraded_with_few_records(rounds, chosen_rate=None):
+    """Return a run that had twice the learning rate for few records, after so many rounds and a restart."""
+    run = Run({}, optimizer="muon", momentum="auto", passes=9)
+    rules = run.state.known_rules
+    raised = Change(0, "", replace(rules.training, learning_rate=2e-3), 9, 9, is_planned=True)
+    run.state = evolve(run.state, TrainingChanged(raised))
+    for name in (ADA, BOB, CEM):
+        run.join(name, 36, 1.0)
+    run.until(rounds)
+    if chosen_rate:
+        run.set("training.learning_rate", chosen_rate)
+    stored = snapshot_of(run.state).replace('"is_outdated":false', '"has_few_records":true')
+    run.state = state_of(stored.replace(',"max_passes":', ',"few_records":768,"max_passes":'))
+    run.ask(ChangeRules(rules))
+    return run
+
+
+@pytest.mark.parametrize("chosen_rate", [None, 5e-3])
+def test_few_records_repeat_their_open_round_with_momentum_at_the_operators_rate(chosen_rate):
+    run = upgraded_with_few_records(2, chosen_rate)
+    repeated = opened(run.state)
+    assert (repeated.number, repeated.attempt, repeated.training.learning_rate) == (3, 2, chosen_rate or 1e-3)
+    run.ask(*map(claims, run.sites), *map(uploads, run.sites))
+    (command,) = pending(run.state)
+    assert command.earlier_digest
+    assert after(ChangeRules(run.state.known_rules), start=run.state) == run.state
+
+
+def test_a_rollback_across_the_upgrade_restarts_neither_the_rule_nor_the_schedule():
+    run = upgraded_with_few_records(7).until(8)
+    run.ask(RollBack(run.state.known_rules.training, 6))
+    training = run.state.training
+    assert (training.learning_rate, training.is_outdated) == (1e-3, False)
+    assert training.start_fraction < 0.5

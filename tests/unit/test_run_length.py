@@ -1,6 +1,5 @@
 """With `training.decay = "cooldown"`, a run goes on while its held-out records improve, or says that it should."""
 
-from itertools import compress
 from statistics import fmean
 
 import pytest
@@ -12,6 +11,7 @@ from raflora.common.telemetry.metric_names import LOSS, TOKEN_ACCURACY, WHOLE_AN
 from raflora.coordinator.federation.requests import RollBack
 from raflora.coordinator.federation.rounds import Evaluation, RoundRecord
 from raflora.coordinator.federation.scores import best_after
+from raflora.coordinator.watching.participation_words import repeat_sentences
 from raflora.coordinator.watching.summary import result_warning, summary_of
 from raflora.coordinator.watching.verdict import verdict_of
 
@@ -20,7 +20,7 @@ CLINICS = dict.fromkeys((ADA, BOB, CEM), (36, 30.0))  # each pass trains their r
 
 
 def run_with(loss, wrong_tokens, wrong_answers=lambda _: 1.0, sites=LARGE, **rounds):
-    rounds = {"max_passes": 12, "adapt_to_size": True, **rounds}
+    rounds = {"max_passes": 12, **rounds}
     run = Run(sites, optimizer="muon", momentum="auto", decay="cooldown", overhead=1000.0, **rounds)
     run.loss_after = loss
     run.metrics_after = lambda done: {TOKEN_ACCURACY: 1 - wrong_tokens(done), WHOLE_ANSWERS: 1 - wrong_answers(done)}
@@ -78,40 +78,9 @@ def test_the_rate_holds_until_the_last_third():
     assert rates[-1] == pytest.approx(1e-4)
 
 
-def test_few_records_get_a_higher_rate_and_are_trained_no_more_often_than_the_limit():
+def test_few_records_are_trained_no_more_often_than_the_limit():
     run = run_with(falling, falling, sites=CLINICS).until()
-    assert rates_of(run) == pytest.approx([2e-3] * 8 + [1.55e-3, 1.1e-3, 6.5e-4, 2e-4])
-    assert run.state.training.has_few_records
-
-
-@pytest.mark.parametrize(("lowest", "rate"), [(128, 2e-3), (32, 2e-3), (16, 1.4e-3), (8, 1e-3), (4, 1e-3)])
-def test_the_rate_is_raised_less_if_a_low_rank_has_made_the_steps_longer(lowest, rate):
-    run = run_with(falling, falling, sites={}, global_rank=128)
-    for (name, site), rank in zip(CLINICS.items(), (128, lowest, 128), strict=True):
-        run.join(name, *site, rank=rank)
-    assert max(rates_of(run.until())) == pytest.approx(rate)
-
-
-@pytest.mark.parametrize(("late", "chosen", "rate"), [(32, 0, 2e-3), (16, 0, 1.4e-3), (4, 0, 1e-3), (4, 3e-3, 3e-3)])
-def test_a_low_rank_that_comes_after_round_1_limits_the_rate_too(late, chosen, rate):
-    run = run_with(falling, falling, sites={}, global_rank=128)
-    for name, site in CLINICS.items():
-        run.join(name, *site, rank=128)
-    run.until(1)
-    if chosen:
-        run.set("training.learning_rate", chosen)
-    run.join("late", 36, 30.0, rank=late)
-    history = run.until().state.history
-    with_it = [len(record.contributions) == 4 for record in history]
-    assert max(compress(rates_of(run), with_it)) == pytest.approx(rate)
-
-
-def test_a_rate_that_the_operator_has_chosen_is_not_raised():
-    run = Run({}, optimizer="muon", momentum="auto", decay="cooldown", adapt_to_size=True)
-    run.set("training.learning_rate", 5e-3)
-    for name, site in CLINICS.items():
-        run.join(name, *site)
-    assert max(rates_of(run.until())) == 5e-3
+    assert rates_of(run) == pytest.approx([1e-3] * 8 + [7.75e-4, 5.5e-4, 3.25e-4, 1e-4])
 
 
 @pytest.mark.parametrize("sites", [LARGE, CLINICS], ids=["many test records", "few"])
@@ -298,3 +267,16 @@ def test_a_rollback_to_the_end_of_a_continued_run_goes_on_at_the_whole_rate():
     run.set("rounds.passes", 6)
     run.until(done + 2).ask(RollBack(run.state.known_rules.training, done))
     assert run.state.training.start_fraction == 1
+
+
+def test_the_status_says_why_a_small_site_makes_more_passes():
+    def sentences(small):
+        sites = {ADA: (small, 1.0), BOB: (400, 1.0)}
+        run = Run(sites, overhead=0.0, optimizer="muon", decay="cooldown", passes=8, min_clients=2, min_records=256)
+        return list(repeat_sentences(run.until(1).state))
+
+    assert sentences(36) == [
+        "The records at ada are too few to fill the 3 rounds of a pass, so they are repeated: rounds.passes = 8 "
+        "makes up to 24 passes there."
+    ]
+    assert sentences(400) == []

@@ -1,6 +1,5 @@
 """Small sites skip the rounds of a simulation as they do in the service."""
 
-import csv
 from dataclasses import replace
 
 import numpy as np
@@ -14,7 +13,7 @@ from raflora.coordinator.manifest import Manifest
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.driver import Setup
 from raflora.simulation.engine.federation import initialize_federation
-from raflora.simulation.engine.run import coordinator_config, execute_run
+from raflora.simulation.engine.run import coordinator_config
 
 SIZES = (3000, 2000, 1000, 500, 200, 100)
 
@@ -47,12 +46,3 @@ def test_all_but_the_three_largest_sites_may_skip(preset):
 def test_a_simulated_secure_sum_keeps_its_organizations_at_the_highest_rank():
     assert skipping("init-secure", min_organisations=4) == {4, 5}
     assert skipping("init-secure", ranks=(8, 4, 4, 8, 4, 8)) == {4}
-
-
-def test_the_results_show_the_rate_that_was_raised_for_few_records(tmp_path):
-    changes = {"rounds__passes": 1, "clients__per_round": 12, "training__local_steps": 0, "training__optimizer": "muon"}
-    plan = run_plan(method={"preset": "init"}, model__task="causal-lm", data__labels=[], **changes)
-    material = replace(material_on(WithZeroCores()), model=BaseModelConfig(base_model="points", task="causal-lm"))
-    execute_run(replace(plan, key=replace(plan.key, learning_rate=1e-3, decay="cooldown")), material, tmp_path)
-    first, *_ = csv.DictReader((tmp_path / "rounds.csv").read_text().splitlines())
-    assert float(first["learning_rate_now"]) > 1e-3

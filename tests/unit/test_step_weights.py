@@ -59,11 +59,9 @@ def test_a_site_that_skips_rounds_counts_as_one_with_a_block_in_each():
     assert weights == {"a": 4800, "b": 3840, "c": 2400, "d": 2400}
 
 
-def test_only_muon_without_drift_correction_has_them():
+def test_only_muon_has_them():
     manifest = manifest_with()
-    few = replace(training_of(manifest.training), has_few_records=True)
     assert manifest.plan(1, "").has_step_weights
-    assert step_weight(manifest.plan(1, "", training=few), 9600) == 9600
     assert step_weight(manifest_with(optimizer="adamw").plan(1, ""), 9600) == 9600
     assert step_weight(manifest_with(step_weights=False).plan(1, ""), 9600) == 9600
 
@@ -112,12 +110,6 @@ def test_a_tiny_balanced_site_gets_less_than_half_of_a_round():
 def test_a_secure_sum_is_balanced():
     plan = balanced_plan()
     assert roster_of(plan).weights(0) == pytest.approx(dict.fromkeys("abcd", 0.25))
-
-
-def test_few_records_are_not_balanced():
-    manifest = manifest_with(step_weights="balanced")
-    few = replace(training_of(manifest.training), has_few_records=True)
-    assert step_weight(manifest.plan(1, "", training=few), 9600) == 9600
 
 
 def test_no_claim_of_more_records_gets_a_balanced_site_more_weight():

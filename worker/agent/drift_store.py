@@ -14,7 +14,7 @@ from pathlib import Path
 import structlog
 
 from raflora.common.errors import RafloraError
-from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, LazyFactors, ModuleShape, effective
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, LazyFactors, ModuleShape
 from raflora.common.lora.codec import (
     Layout,
     WireDtype,
@@ -27,7 +27,7 @@ from raflora.common.lora.codec import (
     read_tensor,
 )
 from raflora.common.lora.core_matrix import name_of_core
-from raflora.common.lora.drift import drift_of, local_result, received_factors, with_trained_slice
+from raflora.common.lora.drift import drift_of, local_result, received_factors
 from raflora.common.lora.remainder import NO_REMAINDER, RemainderLayout, lazy_remainder
 from raflora.common.system.durable import durable_file
 from raflora.worker.agent.context import JoinTerms
@@ -46,7 +46,6 @@ class DriftStore:
     state_dir: Path
     terms: JoinTerms
     task: Task
-    stamp: str = ""  # of the records and settings, so that a result on other records is not used
 
     def prepare(self, request: Train) -> str:
         """Write this round's drift and return its path, or "" if the site has no result of the round before."""
@@ -76,21 +75,16 @@ class DriftStore:
             with durable_file(kept[0]) as file:
                 file.write(layout.header)
                 for name, factors in self._received(request).items():
-                    result = self._result(request, update, name, factors)
+                    result = self._result(Path(request.update_path), update, name, factors)
                     for key, values in ((name_of_lora_A(name), result.lora_A), (name_of_lora_B(name), result.lora_B)):
                         file.seek(layout.offsets[key])
                         file.write(values.tobytes())
         except (OSError, RafloraError) as error:  # the update itself is on disk and can still be sent
             log.warning("the next round will train without drift correction", error=str(error))
 
-    def _result(self, request: Train, update: Layout, name: str, received: Factors) -> Factors:
-        path = Path(request.update_path)
+    def _result(self, path: Path, update: Layout, name: str, received: Factors) -> Factors:
         core = name_of_core(name)
-        result = local_result({name: received}, {core: read_tensor(path, update, core)})[name]
-        if not self.task.plan.recipe.drift_includes_slice:
-            return result
-        trained = effective(Adapter({name: read_module(path, update, name)}, {}), scaling=request.scaling)
-        return with_trained_slice(result, received, trained.modules[name])
+        return local_result({name: received}, {core: read_tensor(path, update, core)})[name]
 
     @property
     def _folder(self) -> Path:
@@ -98,13 +92,12 @@ class DriftStore:
 
     def _result_path(self, number: int) -> Path:
         """Return a path that changes with each rollback, after which the site's results no longer apply."""
-        lineage = digest_of(f"{self.terms.manifest_digest} {self.task.discarded_rounds}{self.stamp}".encode())
+        lineage = digest_of(f"{self.terms.manifest_digest} {self.task.discarded_rounds}".encode())
         return self._folder / f"{lineage[:16]}-{number}.safetensors"
 
     @property
     def _result_layout(self) -> Layout:
-        slice_rank = self.task.lora_rank if self.task.plan.recipe.drift_includes_slice else 0
-        return Layout(AdapterSpec(self.terms.spec.modules, ()), self.terms.global_rank + slice_rank)
+        return Layout(AdapterSpec(self.terms.spec.modules, ()), self.terms.global_rank)
 
     def _received(self, request: Train) -> LazyFactors:
         """Return the effective global adapter from the request's files."""

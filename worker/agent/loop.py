@@ -84,7 +84,6 @@ from raflora.worker.agent.messages import (
     Task,
     printable,
 )
-from raflora.worker.agent.momentum_store import MOMENTUM
 from raflora.worker.agent.personalization.gain import result_table
 from raflora.worker.agent.personalization.scheduler import PersonalizationScheduler
 from raflora.worker.agent.personalization.site_model import may_hold_opt_outs
@@ -105,6 +104,7 @@ from raflora.worker.agent.tasks.checks import NOTHING_TO_EVALUATE
 from raflora.worker.agent.tasks.runner import TaskRunner
 from raflora.worker.agent.transport.replicas import CHANGES
 from raflora.worker.config import WorkerConfig
+from raflora.worker.migrate import KEPT_MOMENTUM
 from raflora.worker.site_state import egress
 from raflora.worker.site_state.egress import CLAIMS_BUDGET, NOISED
 from raflora.worker.trainer_protocol import Load, Loaded
@@ -417,7 +417,7 @@ class Agent:
     async def _conclude(self, polled: PollResult, terms: JoinTerms, loaded: Loaded) -> None:
         config = self._context.config
         log.info("the federation is over", why=polled.status_sentence)
-        for folder in (DRIFT, CHANGES, MOMENTUM):  # only a next round would read them
+        for folder in (DRIFT, CHANGES, KEPT_MOMENTUM):  # only a next round would read them
             await asyncio.to_thread(shutil.rmtree, config.state_dir / folder, ignore_errors=True)
         await asyncio.to_thread(keep_checkpoints, config.state_dir, "")
         copy = SiteCopy(self._context, terms, loaded)

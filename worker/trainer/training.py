@@ -53,7 +53,7 @@ def train(
         if plan.freezes_head and not options.decays:  # only personalization decays, and it should learn the class mix
             full_loss = state.enter_context(adjusted_logits(model, examples, options.class_counts, plan.recipe))
         damping = Damping(full_loss, task_spec(model.task.name).is_squared_error)
-        steps = StepOptions(options.group, options.momentum, damping, slows_slice=True)
+        steps = StepOptions(options.group, damping, slows_slice=True)
         muon = state.enter_context(muon_steps(model.live, plan, steps))
         factors = state.enter_context(folded_factors(model, is_sharded=options.group.is_sharded))
         outcome = TrainingLoop(model, plan, muon, factors, options, report).run(examples, collator)

@@ -7,7 +7,6 @@ from raflora.common.recipe.cursor import RoundBlocks
 from raflora.worker.trainer.checkpoint_files import CheckpointFiles
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.flashcard_deck import Deck
-from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.replay_term import Conversations
 from raflora.worker.trainer.time_limit import StopInTime
 
@@ -48,7 +47,6 @@ class TrainingOptions:
     replay: Conversations | None = None
     flashcards: Deck | None = None
     shares_tokens: bool = False  # see packing.py; a probe repeats one example, and must measure the worst case
-    momentum: KeptMomentum | None = None
     class_counts: Sequence[int] = ()  # saves counting the labels for the logit adjustment
     stop: StopInTime | None = None
     checkpoints: CheckpointFiles | None = None

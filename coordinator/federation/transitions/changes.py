@@ -12,7 +12,6 @@ from raflora.common.modes import Protection
 from raflora.common.text.durations import parse_duration
 from raflora.coordinator.federation.events import (
     EndSet,
-    Event,
     FederationReopened,
     RolledBack,
     RulesChanged,
@@ -34,10 +33,8 @@ from raflora.coordinator.federation.rounds import Kind, RoundRecord
 from raflora.coordinator.federation.rules import Rules
 from raflora.coordinator.federation.schedule import LENGTH_SETTINGS, Change, Training
 from raflora.coordinator.federation.state import Phase, State
-from raflora.coordinator.federation.transitions.exchanges import exchange_failed
 from raflora.coordinator.federation.transitions.extension import extended_fraction
-from raflora.coordinator.federation.transitions.masked_rounds import abandon_attempt
-from raflora.coordinator.federation.transitions.sizing import sized_passes
+from raflora.coordinator.federation.transitions.upgrades import end_of_outdated_round
 from raflora.coordinator.federation.workload import rounds_for
 
 
@@ -82,7 +79,7 @@ def change_rules(state: State, request: ChangeRules, now: float) -> Decision:
     is_edited = rules.num_rounds != state.configured_rounds or passes != _passes_in(state.known_rules)
     if not is_edited:
         rules = replace(rules, num_rounds=before)
-    events = _end_of_earlier_rules(state, now) if rules.is_migrated and not state.known_rules.is_migrated else ()
+    events = end_of_outdated_round(state, rules, now)
     events += (RulesChanged(rules),) if rules != state.rules else ()
     events += _without_stop(state) if is_edited else ()
     if state.finish_at is not None and rules.finish_in_seconds != state.known_rules.finish_in_seconds:
@@ -91,22 +88,11 @@ def change_rules(state: State, request: ChangeRules, now: float) -> Decision:
     if is_edited and current is not None and (state.changes or rules.continues_schedule or passes):
         number = next_round(state)
         setting = f"rounds.passes = {passes:g}" if passes else f"rounds.num_rounds = {rules.num_rounds}"
-        if (raised := sized_passes(state, rules)) != passes:
-            setting += f", raised to {raised:g} for few records"
-            passes = raised
         num_rounds = rounds_for(replace(state, rules=rules), passes) if passes else rules.num_rounds
         training = _with_passes(current.until(number, before=before, num_rounds=num_rounds), passes)
         change = Change(state.round, f"from round {number} on: {setting}", training, num_rounds, rules.num_rounds)
         return Outcome.ACCEPTED, (*events, TrainingChanged(change))
     return (Outcome.ACCEPTED, events) if events else NOTHING
-
-
-def _end_of_earlier_rules(state: State, now: float) -> tuple[Event, ...]:
-    """Abort the open round or exchange, whose uploads today's rules cannot merge."""
-    reason = "it began under training rules that an upgrade has removed"
-    if state.exchange is not None:
-        return (exchange_failed(state, reason, now),)
-    return (abandon_attempt(state.known_rules, state.open_training, reason),) if state.open_training else ()
 
 
 def _without_stop(state: State) -> tuple[StopSet, ...]:

@@ -36,7 +36,7 @@ from raflora.coordinator.federation.transitions.invitations import missing_invit
 from raflora.coordinator.federation.transitions.masked_rounds import ANSWERS, abandon_attempt, after_step, needed
 from raflora.coordinator.federation.transitions.planning import due_plan
 from raflora.coordinator.federation.transitions.repeated_sums import next_cohort, pause_for_other_members
-from raflora.coordinator.federation.transitions.sizing import due_sizing
+from raflora.coordinator.federation.transitions.upgrades import due_upgrade
 
 _BY_OPERATOR = "the operator stopped it"
 
@@ -113,7 +113,7 @@ def _due_between_rounds(state: State, now: float) -> Event | None:
     if end := first_end(state, now):
         return end
     preparation = exchange_before_round(state, now) or _initial_evaluation(state, now)
-    return preparation or due_sizing(state) or due_extension(state) or due_plan(state, now) or _next_round(state, now)
+    return preparation or due_upgrade(state) or due_extension(state) or due_plan(state, now) or _next_round(state, now)
 
 
 def _initial_evaluation(state: State, now: float) -> RoundOpened | None:

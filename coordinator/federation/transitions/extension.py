@@ -48,8 +48,6 @@ def most_passes(planning: Planning, training: Training, records: Sequence[int]) 
     if planning.trains_until_learned:
         parts = limit * planning.epoch_parts / repeats_per_pass(records, planning.epoch_parts, training.batch_size)
         limit = min(limit, floor(round(parts, 6)) / planning.epoch_parts)
-    elif training.has_few_records:
-        limit = 0.0
     return max(training.passes or 0.0, limit)
 
 
@@ -57,7 +55,7 @@ def extended_fraction(state: State, after_round: int) -> float | None:
     """Return the learning rate's fraction after this round if the run has been extended since, and otherwise None."""
     for change in reversed(list(_changes_of_passes(state))):
         is_longer_run = change.is_planned or change.training.decay == "cooldown"
-        if is_longer_run and change.after_round >= max(1, after_round):  # before round 1, it is sizing.py's
+        if is_longer_run and change.after_round >= max(1, after_round):  # before round 1, no run is extended
             return change.training.in_longer_run(after_round + 1, change.num_rounds).start_fraction
     return None
 

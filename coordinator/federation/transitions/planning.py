@@ -43,12 +43,11 @@ def due_plan(state: State, now: float) -> TrainingChanged | None:
 
 
 def _is_just_planned(state: State) -> bool:
-    """Return whether the latest change is a plan for the next round. Sizing and extension still need one."""
+    """Return whether the latest change is a plan for the next round. An extension still needs one."""
     if not state.changes:
         return False
-    *earlier, last = state.changes[-2:]
-    is_sizing = last.training.has_few_records != any(each.training.has_few_records for each in earlier)
-    return last.is_planned and last.after_round == state.round and not (is_sizing or _has_new_passes(state))
+    last = state.changes[-1]
+    return last.is_planned and last.after_round == state.round and not _has_new_passes(state)
 
 
 def _has_new_passes(state: State) -> bool:

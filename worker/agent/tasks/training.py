@@ -1,6 +1,7 @@
 """The task kind that trains the rank slice. Its values are the update."""
 
 import asyncio
+import shutil
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from math import isinf
@@ -27,7 +28,6 @@ from raflora.common.system.failpoints import reach
 from raflora.worker.agent.change_store import ChangeStore
 from raflora.worker.agent.drift_store import DriftStore
 from raflora.worker.agent.guard.policy import has_builtin_steps, steps_of
-from raflora.worker.agent.momentum_store import momentum_files
 from raflora.worker.agent.personalization import history
 from raflora.worker.agent.positions import record_position, start_position
 from raflora.worker.agent.privacy.disclosure import reported_examples, reported_metrics, reported_speed
@@ -45,6 +45,7 @@ from raflora.worker.agent.secure_aggregation.vector import KeptTraining, has_tra
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.tasks.context import TaskContext, check_finite
 from raflora.worker.agent.tasks.kinds import Description, Summand, UploadKind
+from raflora.worker.migrate import KEPT_MOMENTUM
 from raflora.worker.policy_config import PrivacyPolicy
 from raflora.worker.site_state import egress
 from raflora.worker.trainer_protocol import Evaluate, Privacy, Train, Trained
@@ -241,14 +242,11 @@ class Training(UploadKind):
         site = self._site
         task = site.task
         budget = site.policy.privacy
-        stamp = self._stamp if task.plan.recipe.drift_includes_slice else ""
-        drift = DriftStore(site.state_dir, site.terms, task, stamp)
+        drift = DriftStore(site.state_dir, site.terms, task)
         corrects_drift = task.plan.corrects_drift and self._has_extra_core and budget is None
         if corrects_drift:
             request = replace(request, drift_path=await asyncio.to_thread(drift.prepare, request))
-        if task.plan.recipe.keeps_momentum and budget is None:
-            files = await asyncio.to_thread(momentum_files, site.state_dir, task, self._stamp)
-            request = replace(request, momentum=files)
+        await asyncio.to_thread(shutil.rmtree, site.state_dir / KEPT_MOMENTUM, ignore_errors=True)
         needs_digest = task.masked is not None and await asyncio.to_thread(record.compares_digests, site.state_dir)
         mark = ""
         async with site.trainer("train", "training") as trainer:

@@ -28,7 +28,6 @@ from raflora.worker.trainer.custom.metrics import OUTCOMES, EvaluationResult, Me
 from raflora.worker.trainer.custom.plan_overrides import applying_plan, overridden_settings
 from raflora.worker.trainer.custom.resuming import Resumption, is_overridden
 from raflora.worker.trainer.model.frozen_head import head_frozen
-from raflora.worker.trainer.optim.kept_momentum import momentum_in
 from raflora.worker.trainer.out_of_memory import MicroBatch
 from raflora.worker.trainer.time_limit import StopInTime
 
@@ -122,9 +121,7 @@ def _train_round(
         frozen = head_frozen(round._site._live) if round.plan.freezes_head else nullcontext()
         with (
             frozen,
-            # Other processes may run on machines that lack the files.
-            momentum_in(round._request.momentum if trainer.args.world_size == 1 else None) as momentum,
-            applying_plan(trainer, round.plan, at_most, momentum) as of_plan,
+            applying_plan(trainer, round.plan, at_most) as of_plan,
             applying_dp_sgd(trainer, round.privacy) as of_privacy,
             checkpoints.resuming(trainer, of_plan + of_privacy) if checkpoints else nullcontext() as saved,
         ):

@@ -11,14 +11,13 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.attributes import override_attributes, with_callback
 from raflora.worker.trainer.checkpoint_files import Resumable
 from raflora.worker.trainer.optim.core_muon import CoreMuon
-from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.optim.step import MuonSteps, StepOptions, muon_steps
 
 
 @contextmanager
-def taking_muon_steps(trainer: Any, plan: TrainingPlan, momentum: KeptMomentum | None) -> Iterator[list[Resumable]]:
+def taking_muon_steps(trainer: Any, plan: TrainingPlan) -> Iterator[list[Resumable]]:
     """Within the context, make the Trainer take the plan's steps. Yields the parts that a checkpoint must hold."""
-    with muon_steps(trainer.model, plan, StepOptions(momentum=momentum)) as muon:
+    with muon_steps(trainer.model, plan, StepOptions()) as muon:
         if muon.optimizer is None:
             yield []
             return

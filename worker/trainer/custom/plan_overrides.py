@@ -20,7 +20,6 @@ from raflora.worker.trainer.batches import MAX_SEED
 from raflora.worker.trainer.checkpoint_files import Resumable
 from raflora.worker.trainer.custom.muon_callback import taking_muon_steps
 from raflora.worker.trainer.model.core_with_slice import named_cores
-from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.out_of_memory import largest_divisor
 
 # Reset values for the state that trl's generating trainers keep between rounds: completions and their weights' step.
@@ -28,9 +27,7 @@ _GENERATION_STATE = {"_step": 0, "_buffered_inputs": None, "_last_loaded_step": 
 
 
 @contextmanager
-def applying_plan(
-    trainer: Any, plan: TrainingPlan, at_most: int, momentum: KeptMomentum | None = None
-) -> Iterator[list[Resumable]]:
+def applying_plan(trainer: Any, plan: TrainingPlan, at_most: int) -> Iterator[list[Resumable]]:
     """Make `trainer.train()` follow the plan within the context, with at most `at_most` examples per device at once.
 
     The optimizer is recreated, as in every round. Yields the parts that a checkpoint must hold.
@@ -52,7 +49,7 @@ def applying_plan(
             (trainer.accelerator.dataloader_config, {"data_seed": seed}),
         ):
             stack.enter_context(override_attributes(target, values))
-        parts = stack.enter_context(taking_muon_steps(trainer, plan, momentum))
+        parts = stack.enter_context(taking_muon_steps(trainer, plan))
         _sync_batch_size(trainer)
         trainer.optimizer = trainer.lr_scheduler = None
         trainer.model_wrapped = trainer.model

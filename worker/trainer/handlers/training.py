@@ -16,7 +16,6 @@ from raflora.worker.trainer.handlers.session import Session
 from raflora.worker.trainer.measuring.unchanged_update import warn_if_unchanged
 from raflora.worker.trainer.model.adapter import read_adapter
 from raflora.worker.trainer.model.task_files import read_drift, read_remainder, read_slice
-from raflora.worker.trainer.optim.kept_momentum import momentum_in
 from raflora.worker.trainer.progress import Stopped
 from raflora.worker.trainer.replay.source import log_missing_teacher
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
@@ -57,9 +56,8 @@ def train_update(session: Session, request: Train) -> Trained:
     def from_the_slice(micro_batch: int) -> tuple[Adapter, WorkOutcome, int]:
         session.prepare_model()
         task = _slice_task(request, session)
-        with momentum_in(request.momentum, writes=session.group.is_first) as kept:
-            attempt = replace(options, memory_batch=micro_batch, momentum=kept)
-            return *train_slice(session.model, task, train, report=progress, options=attempt), micro_batch
+        attempt = replace(options, memory_batch=micro_batch)
+        return *train_slice(session.model, task, train, report=progress, options=attempt), micro_batch
 
     try:
         update, outcome, micro_batch = session.fit(

@@ -133,12 +133,6 @@ def core_of(layer: Any) -> torch.Tensor | None:
     return None if found is None else found.weight
 
 
-def bases_of(layer: Any) -> tuple[torch.Tensor, torch.Tensor] | None:
-    """Return the frozen bases V and U of the PEFT layer's core matrix, if one is attached."""
-    found: _Core | None = getattr(layer, _PLACE, None)
-    return None if found is None else found.bases
-
-
 def named_cores(model: nn.Module) -> dict[str, torch.Tensor]:
     """Return the parameters of the core matrices that are being trained with a slice, by name."""
     return {name: p for name, p in model.named_parameters() if p.requires_grad and name.endswith(f".{_PLACE}.weight")}

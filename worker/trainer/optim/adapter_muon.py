@@ -13,11 +13,7 @@ import torch
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.adapter_steps import MatrixKind, Role, matrix_step
-from raflora.worker.trainer.model.core_with_slice import bases_of, core_of
-from raflora.worker.trainer.optim.kept_momentum import (
-    LayerMomentum,
-    projected,
-)
+from raflora.worker.trainer.model.core_with_slice import core_of
 from raflora.worker.trainer.optim.muon import orthogonalized
 from raflora.worker.trainer.optim.weight_scale import WeightScale, scale_without_records
 
@@ -69,16 +65,6 @@ class AdapterMuon(torch.optim.Optimizer):
         for number, batch in enumerate(self._batches):
             batch.velocity.copy_(saved[f"muon/velocity/{number}"])
         self._scale = float(saved["muon/scale"])
-
-    def by_layer(self, layers: Sequence[Any]) -> Iterator[LayerMomentum]:
-        """Yield views of the velocities, with the layers' current directions."""
-        recipe = self._plan.recipe
-        velocities = {p: v for batch in self._batches for p, v in zip(batch.parameters, batch.velocity, strict=True)}
-        for layer in layers:
-            matrices = {kind.role: parameter for kind, parameter in _matrices_of(layer)}
-            if trained := {role: velocities[each] for role, each in matrices.items() if each in velocities}:
-                inputs, outputs = bases_of(layer) or (matrices[Role.LORA_A], matrices[Role.LORA_B])
-                yield LayerMomentum(trained, projected(inputs, recipe), projected(outputs.T, recipe))
 
     def _directions(self, batch: _Batch) -> torch.Tensor:
         """Return the orthogonalized Nesterov momentum, or zero where a gradient is missing or has overflowed."""

@@ -20,16 +20,14 @@ from raflora.worker.trainer.modes import computing_device
 from raflora.worker.trainer.optim.adapter_muon import AdapterMuon
 from raflora.worker.trainer.optim.core_muon import CoreMuon, Damping
 from raflora.worker.trainer.optim.drift_correction import DriftCorrection
-from raflora.worker.trainer.optim.kept_momentum import KeptMomentum, encode_momentum, restore_momentum
 from raflora.worker.trainer.optim.weight_scale import WeightScale
 
 
 @dataclass(frozen=True)
 class StepOptions:
-    """What the steps need besides the plan. The first two fields are for AdapterMuon, the rest for CoreMuon."""
+    """What the steps need besides the plan. The first field is for AdapterMuon, the rest for CoreMuon."""
 
     group: Group = SINGLE_PROCESS
-    momentum: KeptMomentum | None = None
     damping: Damping = field(default_factory=Damping)
     slows_slice: bool = False  # otherwise the learning rate is already that of the slice
 
@@ -60,7 +58,7 @@ class MuonSteps:
 
 @contextmanager
 def muon_steps(model: torch.nn.Module, plan: TrainingPlan, options: StepOptions) -> Iterator[MuonSteps]:
-    """Yield the plan's steps. At the end, the drift is removed again, and the momentum is left for the next round."""
+    """Yield the plan's steps. At the end, the drift is removed again."""
     layers = [module for module in model.modules() if isinstance(module, LoraLayer)]
     cores = named_cores(model)
     with ExitStack() as stack:
@@ -71,13 +69,7 @@ def muon_steps(model: torch.nn.Module, plan: TrainingPlan, options: StepOptions)
             optimizer = AdapterMuon(layers, plan, scale, computing_device(model))
         elif plan.muon_step and cores:
             optimizer = CoreMuon(cores, plan, options.damping)
-        kept = options.momentum
-        momentum = list(optimizer.by_layer(layers)) if kept and isinstance(optimizer, AdapterMuon) else []
-        if kept and kept.earlier and momentum:
-            restore_momentum(momentum, kept.earlier, plan.recipe)
         drift = DriftCorrection(cores.values(), core_drifts(model) if optimizer else [])
         stack.callback(drift.undo)
         share = slice_rate(plan.recipe, corrects_drift=plan.corrects_drift) if options.slows_slice else 1.0
         yield MuonSteps(optimizer, drift, share)
-        if kept and momentum:
-            kept.latest = encode_momentum(momentum)
