@@ -84,7 +84,7 @@ def test_the_chat_tutorial_ends_with_a_served_model(tmp_path):
     assert any(all(turn["content"] in page for turn in chat["messages"]) for chat in chats)
 
 
-def test_the_quickstart_gives_the_answers_and_the_one_warning_that_it_shows(tmp_path):
+def test_the_quickstart_gives_the_answers_that_it_shows_at_the_ranks_that_it_names(tmp_path):
     section = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Quickstart")[2].partition("\n## ")[0]
     commands = blocks(section, "sh")[0].removeprefix(". .venv/bin/activate\n")
     afterwards = re.findall(r"`(kill [^`]+)`", section)
@@ -94,14 +94,13 @@ def test_the_quickstart_gives_the_answers_and_the_one_warning_that_it_shows(tmp_
     answers = re.findall(r"(?m)^adapter> (.*)", output.partition("using bank-a/home")[2])
     shown = re.findall(r"(?m)^adapter> (.*)", blocks(section, "text")[0])
     # Another CPU rounds differently, which can change the wording.
-    facts = "card settings", "signed letter", "interbank rate", "paris"
+    facts = "card settings", "signed letter", "interbank rate", "nine days", "paris"
     for fact, answer, expected in zip(facts, answers, shown, strict=True):
         assert fact in answer.lower()
         assert fact in expected.lower()
     assert "interbank" not in (ROOT / "examples/tutorial/chats-a.jsonl").read_text()
-    logs = [file.read_text() for file in (tmp_path / "runs/quickstart").glob("bank-?.log")]
-    (warning,) = (line for each in (output, *logs) for line in each.splitlines() if "[warning" in line)
-    assert "holds the federation's rank down" in warning
-    assert warning in output
+    logs = [output, *(file.read_text() for file in (tmp_path / "runs/quickstart").glob("bank-?.log"))]
+    assert [line for each in logs for line in each.splitlines() if "[warning" in line] == []
+    assert [set(re.findall(r"\] trained .*\brank=(\d+)", each)) for each in logs] == [{"4"}, {"16"}, {"16"}, {"16"}]
     assert "--set" not in commands
     assert "--learning-rate" not in commands
