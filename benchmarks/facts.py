@@ -46,7 +46,7 @@ from benchmarks.site_model_tables import CHAT_MODEL
 from benchmarks.testbed_runs import HOLDOUT, federate, pairs_by_site, trained_alone
 from benchmarks.testbed_sites import GLOBAL_RANK, Testbed, as_chat, load_chats, load_splits
 from benchmarks.unseen_questions import UNSEEN
-from raflora.common.recipe.defaults import RECIPE_5
+from raflora.common.recipe.chat import RECIPE_5
 from raflora.common.system.digests import digest_of_file
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.watching.verdict import ended_too_early

@@ -40,7 +40,7 @@ from benchmarks.testbed_runs import HOLDOUT, PASSES, federate, manifest_of, pair
 from benchmarks.testbed_sites import GLOBAL_RANK, Testbed, load_splits
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.core_matrix import with_remainder
-from raflora.common.recipe.defaults import RECIPE_5
+from raflora.common.recipe.chat import RECIPE_5
 from raflora.common.recipe.epoch_parts import parts_of
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.telemetry.metric_names import LOSS

@@ -20,7 +20,7 @@ from typing import Any
 from benchmarks import testbed
 from benchmarks.real_sources import Record
 from benchmarks.testbed_sites import TASK, Testbed
-from raflora.common.recipe.defaults import RECIPE_5
+from raflora.common.recipe.chat import RECIPE_5
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import default_settings, round_lengths
 from raflora.coordinator.federation.requests import ChangeTraining

@@ -8,7 +8,10 @@ from math import ceil
 from typing import Any, Literal
 
 from raflora.common.lora.adapter import MAX_NUMBERS
-from raflora.common.recipe.defaults import CUSTOM_SCRIPT, RECIPE_5, Defaults, defaults_of
+from raflora.common.recipe.chat import RECIPE_5
+from raflora.common.recipe.classifier import CUSTOM_SCRIPT
+from raflora.common.recipe.defaults import defaults_of
+from raflora.common.recipe.shared import Defaults
 from raflora.common.recipe.versions import FOURTH
 from raflora.common.tasks import WHISPER_TOKENS, Input, task_spec
 

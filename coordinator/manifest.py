@@ -22,9 +22,9 @@ from raflora.common.lora.statistics_file import StatisticsLayout
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import gradient_size
+from raflora.common.recipe.chat import rate_in_long_run
+from raflora.common.recipe.classifier import RoundFacts, core_divisor, planned_step, rate_below_head
 from raflora.common.recipe.defaults import defaults_of
-from raflora.common.recipe.rules import rate_below_head, rate_in_long_run
-from raflora.common.recipe.step_size import RoundFacts, core_divisor, planned_step
 from raflora.common.recipe.versions import LATEST, VERSIONS, WITH_ADAPTER_MUON, Recipe, name_for_sites, recipe_named
 from raflora.common.secure_aggregation.quantization import steps_of
 from raflora.common.secure_aggregation.vectors import vector_bytes
@@ -239,7 +239,7 @@ class Manifest:
     @property
     def balances_slices(self) -> bool:
         """Whether the two factors of a slice with a core share each direction's strength. If not, lora_B has it."""
-        return not self.recipe.unit_rows
+        return not self.recipe.is_chat
 
     @property
     def corrects_drift(self) -> bool:
@@ -521,7 +521,7 @@ def trained_parts_of(source: Manifest | CoordinatorConfig) -> TrainedParts:
 def transfers_changes(source: Manifest | CoordinatorConfig) -> bool:
     """Return whether `adapter.transfer = "changes"` applies."""
     adapter = source.adapter
-    return adapter.transfer == "changes" and adapter.gives_whole_adapter and recipe_of(source).transfers_changes
+    return adapter.transfer == "changes" and adapter.gives_whole_adapter and recipe_of(source).is_chat
 
 
 def remainder_bytes(spec: AdapterSpec, adapter: AdapterConfig, rank: int) -> int:

@@ -2,7 +2,7 @@
 
 from typing import Any, Literal
 
-from raflora.common.recipe.defaults import RECIPE_5
+from raflora.common.recipe.chat import RECIPE_5
 from raflora.coordinator.defaults import default_settings, private_settings, round_lengths, row_settings
 
 Preset = Literal["init", "init-secure", "init-private", "init-recipe-5"]

@@ -98,7 +98,8 @@ PURE_MAY_USE = frozenset(
     | {"raflora.common.reports.protection", "raflora.common.reports.combined_metrics", "raflora.common.modes"}
     | {"raflora.common.recipe.versions", "raflora.common.recipe.skipping", "raflora.common.lora.training_plan"}
     | {"raflora.common.changes.references", "raflora.common.reports.retention"}
-    | {"raflora.common.recipe.run_length", "raflora.common.reports.knowledge", "raflora.common.reports.clearance"}
+    | {"raflora.common.recipe.chat", "raflora.common.reports.knowledge", "raflora.common.reports.clearance"}
+    | {f"raflora.common.recipe.{name}" for name in ("shared", "classifier", "private")}
 )
 # Standard library modules that a pure function must not use.
 IMPURE = frozenset(
@@ -370,7 +371,7 @@ def step_size_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
         for node in _nodes_of(source):
             operands = ast.iter_child_nodes(node) if isinstance(node, ast.BinOp | ast.AugAssign) else ()
             if any(STEP_SIZE_NAME.fullmatch(ast.unparse(operand)) for operand in operands):
-                yield Breach(source.path, node.lineno, "a factor on Muon's step belongs in common/recipe/step_size.py")
+                yield Breach(source.path, node.lineno, "a factor on Muon's step belongs in common/recipe/classifier.py")
 
 
 def release_breaches(texts: Mapping[str, str]) -> Iterator[Breach]:

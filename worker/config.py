@@ -11,8 +11,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, SerializerFunctionWrapHandler, field_validator, model_serializer, model_validator
 
+from raflora.common.recipe.chat import personalizes_with_muon
 from raflora.common.recipe.partial_training import CHECKPOINT_SECONDS
-from raflora.common.recipe.rules import personalizes_with_muon
 from raflora.common.settings import Section
 from raflora.common.telemetry.logs import LogFormat
 from raflora.common.telemetry.metrics import MetricsConfig

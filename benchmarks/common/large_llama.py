@@ -1,7 +1,7 @@
 """The shapes of Llama 3.1 8B, and the settings that `raflora init` writes for it."""
 
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
-from raflora.common.recipe.defaults import RECIPE_5
+from raflora.common.recipe.chat import RECIPE_5
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import row_settings
 

@@ -13,7 +13,7 @@ from benchmarks import testbed
 from benchmarks.testbed_runs import HOLDOUT, federate, trained_alone
 from benchmarks.testbed_sites import GLOBAL_RANK, Testbed, load_splits
 from benchmarks.yardstick.tasks import Draw
-from raflora.common.recipe.defaults import RECIPE_5
+from raflora.common.recipe.chat import RECIPE_5
 from raflora.common.telemetry.metric_names import WHOLE_ANSWERS
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import EvaluationSet

@@ -20,7 +20,7 @@ from raflora.cli.planning.whole_time import WholeTime
 from raflora.cli.support.formatting import NOTHING, counted, human_seconds, named, percent, plain, rank_range
 from raflora.cli.support.output import finite, open_table
 from raflora.common.modes import Protection
-from raflora.common.recipe.rules import personalizes_with_muon
+from raflora.common.recipe.chat import personalizes_with_muon
 from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.manifest import num_rounds_of
 from raflora.worker.device.footprint import FLOAT32_BYTES, FRAMEWORK_BYTES

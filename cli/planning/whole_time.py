@@ -6,7 +6,7 @@ from typing import Any
 
 from raflora.cli.planning.cost import FederationPlan
 from raflora.cli.planning.inputs import PlanInputs
-from raflora.common.recipe.rules import has_local_pass
+from raflora.common.recipe.chat import has_local_pass
 from raflora.common.text.durations import approximate_duration
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.state import Profile

@@ -21,7 +21,7 @@ from raflora.common.errors import ConfigError, DatabaseAway, NotLeader, TooBusy,
 from raflora.common.lora.adapter import Adapter, Array
 from raflora.common.lora.codec import rounded_to
 from raflora.common.lora.target_range import in_target_units
-from raflora.common.recipe.adapter_steps import Role
+from raflora.common.recipe.chat import Role
 from raflora.common.reports.calibration import with_temperature
 from raflora.common.settings import environment_for_restart, failpoints_plan, take_restart_marker
 from raflora.common.system.durable import sweep_parts

@@ -31,7 +31,7 @@ from raflora.common.lora.codec import (
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.remainder import Codes, limited
 from raflora.common.lora.tensor_file import TensorFile, check_header, start_bytes
-from raflora.common.recipe.adapter_steps import Role
+from raflora.common.recipe.chat import Role
 from raflora.common.system.threads import in_threads
 
 type Piece = bytes | memoryview

@@ -25,7 +25,7 @@ from raflora.common.lora.remainder import (
     rotate,
     rotate_back,
 )
-from raflora.common.recipe.adapter_steps import Role
+from raflora.common.recipe.chat import Role
 from raflora.common.system.threads import in_threads, single_threaded_blas
 
 _ERROR_VALUE = "i1"  # an error's file has the layout of a replica, and its rows are rotated too

@@ -21,7 +21,7 @@ class TrainingPlan:
     lora_dropout: float = 0.0
     # The head is computed in closed form: modules_to_save are not trained.
     freezes_head: bool = False
-    # Muon's step size for the core matrices trained with a slice (step_size.py); 0: AdamW trains them.
+    # Muon's step size for the core matrices trained with a slice (classifier.py); 0: AdamW trains them.
     muon_step: float = 0.0
     # The factor by which label skew, many layers or many rounds have lowered learning_rate; 0: none.
     skew_factor: float = 0.0
@@ -35,7 +35,7 @@ class TrainingPlan:
     part_number: int = 0
     # Cores are weighted by records alone.
     omits_step_weights: bool = False
-    # Muon trains the slice and any core matrices (adapter_steps.py), and `muon_step` is 0.
+    # Muon trains the slice and any core matrices (chat.py), and `muon_step` is 0.
     uses_adapter_muon: bool = False
     # The layers whose input depends on the token alone are returned unchanged (trainer/model/token_layers.py).
     freezes_token_layers: bool = False

@@ -82,6 +82,12 @@ def min_batches_for(min_examples: int, batch_size: int) -> int:
     return max(MIN_BATCHES, 1 + ceil((min_examples - 1) / batch_size))
 
 
+def repeats_per_pass(records: Sequence[int], epoch_parts: int, batch_size: int) -> float:
+    """Return how often one pass trains an average record of sites with so many."""
+    trained = sum(count * max(1.0, epoch_parts / blocks_per_part(count, 1, batch_size)) for count in records)
+    return trained / sum(records) if trained else 1.0
+
+
 def blocks_per_part(num_examples: int, num_parts: int, batch_size: int, min_examples: int = 1) -> int:
     """Return the number of blocks in a site's smallest part."""
     batches = ceil(num_examples / batch_size) // num_parts

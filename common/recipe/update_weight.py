@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from math import sqrt
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.adapter_steps import length_factor
+from raflora.common.recipe.chat import length_factor
 from raflora.common.recipe.round_plan import blocks_per_part
 from raflora.common.recipe.skipping import covered_examples, rounds_per_update
 

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.adapter_steps import largest_change
-from raflora.common.recipe.step_size import core_divisor, muon_reach
+from raflora.common.recipe.chat import largest_change
+from raflora.common.recipe.classifier import core_divisor, muon_reach
 from raflora.common.recipe.update_weight import update_weight
 from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of

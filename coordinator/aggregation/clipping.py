@@ -30,10 +30,9 @@ from numpy.typing import NDArray
 
 from raflora.common.lora.adapter import Array, Factors
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.adapter_steps import round_distance, unclipped_change
+from raflora.common.recipe.chat import round_distance, unclipped_change
+from raflora.common.recipe.classifier import muon_reach, slice_rate
 from raflora.common.recipe.families import layer_factor
-from raflora.common.recipe.rules import slice_rate
-from raflora.common.recipe.step_size import muon_reach
 from raflora.common.recipe.versions import Recipe
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.updates import Part
@@ -195,7 +194,7 @@ def square_of(previous: Array, values: Iterable[Array]) -> Matrix:
 
 def clip(rule: ChangeRule, changes: Changes) -> tuple[KeptFractions, Clipping]:
     """Return the fraction of each change to keep, and the clipping statistics for the report."""
-    if rule.muon is not None and rule.muon.plan.recipe.clips_by_factor:
+    if rule.muon is not None and rule.muon.plan.recipe.is_chat:
         return _clip_by_factor(rule, _factors_of(rule, rule.muon, changes), changes)
     reference = changes
     if rule.by_factors and changes.numbers[0]:

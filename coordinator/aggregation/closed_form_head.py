@@ -16,7 +16,7 @@ import numpy as np
 
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer, label_impurity
-from raflora.common.recipe.rules import head_confidence, head_margin, rate_under_skew
+from raflora.common.recipe.classifier import head_confidence, head_margin, rate_under_skew
 from raflora.common.recipe.versions import FOURTH, Recipe
 from raflora.common.system.threads import single_threaded_blas
 

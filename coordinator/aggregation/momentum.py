@@ -26,7 +26,7 @@ import numpy as np
 
 from raflora.common.lora.adapter import Adapter, Array, Factors
 from raflora.common.lora.codec import StoredAdapter, module_in, only_module, tensor_in
-from raflora.common.recipe.momentum import server_momentum
+from raflora.common.recipe.shared import server_momentum
 from raflora.common.recipe.versions import FOURTH, Recipe
 from raflora.coordinator.aggregation.low_rank import completed
 from raflora.coordinator.aggregation.method import MergedModule

@@ -12,7 +12,7 @@ from raflora.common.errors import NotFinite
 from raflora.common.lora.adapter import Adapter, Array, Factors, effective
 from raflora.common.lora.codec import Layout, name_of_lora_A, name_of_lora_B, read_into, read_module
 from raflora.common.lora.remainder import rotate_back, rotated_values
-from raflora.common.recipe.adapter_steps import Role
+from raflora.common.recipe.chat import Role
 from raflora.coordinator.aggregation.clipping import clipped_factors, scale_change
 from raflora.coordinator.aggregation.updates import InMemoryPart, Part
 

@@ -1,13 +1,14 @@
 """Whether a run still has something to learn after two thirds of its passes: facts, or right held-out answers. Pure.
 
 The learning rate is still high at that point. Its later decay improves every figure even if further passes would not.
-docs/decisions/0045 and 0061 have the reasons.
+common/recipe/chat.py has the thresholds, and docs/decisions/0045 and 0061 the reasons.
 """
 
 from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 
-from raflora.common.recipe.run_length import PLATEAU_RECORDS, USUAL_REPEATS, repeats_per_pass
+from raflora.common.recipe import chat
+from raflora.common.recipe.round_plan import repeats_per_pass
 from raflora.common.reports.knowledge import BLIND_STALL_REPEATS, FACT_COUNTS
 from raflora.common.telemetry.metric_names import LOSS, TOKEN_ACCURACY, WHOLE_ANSWERS
 from raflora.coordinator.federation.rounds import RoundRecord
@@ -15,9 +16,7 @@ from raflora.coordinator.federation.scores import are_comparable, counted_value
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.workload import records_in, work_in
 
-_FALL_PER_PASS = 0.05  # of an error, so that a long run must gain more before it grows again
 _TOLERANCE = 1e-6
-_FEW_MISSED = 0.05  # of the facts; the cooldown learns most of these
 
 
 @dataclass(frozen=True)
@@ -26,7 +25,7 @@ class _Error:
 
     title: str
     metric: str
-    least: float  # a smaller fall does not count, since an error near zero keeps falling by large fractions
+    least: float  # fall that counts
 
     def of(self, record: RoundRecord, state: State) -> float:
         """Return the error, or NaN if it was not reported."""
@@ -36,11 +35,13 @@ class _Error:
         return value if self.metric == LOSS else 1 - value
 
 
-_LOSS = _Error("the validation loss", LOSS, 0.01)
-_MISSED_FACTS = _Error("the share of missed facts", FACT_COUNTS, 0.02)
+_LOSS = _Error("the validation loss", LOSS, chat.LEAST_FALL_OF_LOSS)
+_MISSED_FACTS = _Error("the share of missed facts", FACT_COUNTS, chat.LEAST_FALL_OF_MISSED_FACTS)
 # Where no facts are counted: the loss can hide a gain behind tokens that no model can predict.
-_WRONG_TOKENS = _Error("the share of wrong tokens in held-out answers", TOKEN_ACCURACY, 0.005)
-_WRONG_ANSWERS = _Error("the share of held-out answers with a wrong token", WHOLE_ANSWERS, 0.01)
+_WRONG_TOKENS = _Error("the share of wrong tokens in held-out answers", TOKEN_ACCURACY, chat.LEAST_FALL_OF_WRONG_TOKENS)
+_WRONG_ANSWERS = _Error(
+    "the share of held-out answers with a wrong token", WHOLE_ANSWERS, chat.LEAST_FALL_OF_WRONG_ANSWERS
+)
 
 
 @dataclass(frozen=True)
@@ -66,14 +67,14 @@ def improvement_in(state: State) -> Improvement | None:
     before, latest = compared
     known = latest.knowledge
     repeats = _repeats(state)
-    has_stalled = _has_stalled(latest, before, 2 / 3 * repeats)
-    if latest.lacks_facts and not has_stalled and repeats * sum(records_in(state)) < PLATEAU_RECORDS:
+    has_stalled = _has_stalled(latest, before, chat.DECIDED_AT * repeats)
+    if latest.lacks_facts and not has_stalled and repeats * sum(records_in(state)) < chat.PLATEAU_RECORDS:
         return Improvement(latest.number, few_facts(latest))  # facts come suddenly, after a plateau
-    needed = _FALL_PER_PASS * (passes / 3 if planning.trains_until_learned else 1)
-    is_gaining = known.missed > _FEW_MISSED and known.leads(before.knowledge) and not has_stalled
+    needed = chat.needed_fall(passes, cools_down=planning.trains_until_learned)
+    is_gaining = known.missed > chat.FEW_MISSED and known.leads(before.knowledge) and not has_stalled
     errors = [_MISSED_FACTS] if is_gaining else []
     is_worse = all(each.of(latest, state) > each.of(before, state) for each in (_LOSS, _WRONG_TOKENS))
-    if not is_worse and (repeats < USUAL_REPEATS or not known.num_facts):  # known facts keep lowering any loss
+    if not is_worse and (repeats < chat.USUAL_REPEATS or not known.num_facts):
         of_answers = (_WRONG_ANSWERS,) if known.num_facts else (_WRONG_TOKENS, _WRONG_ANSWERS)
         errors += (*of_answers, _LOSS) if planning.trains_until_learned else (_LOSS,)
     for error in errors:
@@ -113,7 +114,7 @@ def stalled_since(state: State) -> RoundRecord | None:
         return None
     before, decided = compared
     repeats = _repeats(state)
-    checks = ((decided, 2 / 3 * repeats), (result, repeats))
+    checks = ((decided, chat.DECIDED_AT * repeats), (result, repeats))
     return before if any(_has_stalled(each, before, done) for each, done in checks) else None
 
 
@@ -159,13 +160,14 @@ def _compared(state: State) -> tuple[RoundRecord, RoundRecord] | None:
     steps = pairwise(each.record for each in evaluated)
     gaps = {later.number for earlier, later in steps if earlier.knowledge.num_facts and not later.knowledge.num_facts}
     evaluated = [each for each in evaluated if each.record.number not in gaps]
-    for latest in (each for each in evaluated if each.progress >= 2 / 3 - _TOLERANCE):
+    for latest in (each for each in evaluated if each.progress >= chat.DECIDED_AT - _TOLERANCE):
         earlier = [
             each
             for each in evaluated
-            if 1 / 6 <= latest.progress - each.progress <= 1 / 2
+            if chat.MIN_COMPARED_GAP <= latest.progress - each.progress <= chat.MAX_COMPARED_GAP
             and are_comparable(each.record, latest.record, is_central=state.known_rules.stopping.is_central)
         ]
         if earlier:
-            return min(earlier, key=lambda each: abs(latest.progress - each.progress - 1 / 3)).record, latest.record
+            before = min(earlier, key=lambda each: abs(latest.progress - each.progress - chat.COMPARED_GAP))
+            return before.record, latest.record
     return None

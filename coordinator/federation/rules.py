@@ -66,7 +66,7 @@ class Planning:
     skips_small_sites: bool = False
     min_records: int | None = None  # per round, at all sites together
     max_passes: float | None = None  # up to which transitions/extension.py raises the passes
-    trains_until_learned: bool = False  # common/recipe/run_length.py applies
+    trains_until_learned: bool = False  # common/recipe/chat.py applies
 
 
 @dataclass(frozen=True)

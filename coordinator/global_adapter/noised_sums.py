@@ -16,7 +16,7 @@ from raflora.common.lora.head_statistics import OutputLayer
 from raflora.common.privacy.head_sums import Whitening
 from raflora.common.privacy.noise import Budget, whole_variance
 from raflora.common.privacy.queries import HEAD_QUERIES, MAX_LOG_SLOPE, SLOPE_WEIGHT, Query, SumRequest, gradient_size
-from raflora.common.recipe.rules import (
+from raflora.common.recipe.private import (
     head_share,
     head_shares,
     head_signal,

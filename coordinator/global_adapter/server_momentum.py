@@ -23,7 +23,7 @@ def momentum_of(
     beta = coefficient_of(manifest.aggregation.momentum, weights, manifest.recipe, num_classes)
     if not beta or not command.earlier_digest or not make_method(manifest.aggregation.options).averages_changes:
         return None
-    return Momentum(beta, adapter_of(command.earlier_digest), is_nesterov=manifest.recipe.nesterov_momentum)
+    return Momentum(beta, adapter_of(command.earlier_digest), is_nesterov=manifest.recipe.is_chat)
 
 
 def stored_momentum(command: Aggregate, manifest: Manifest, blobs: FileBlobs) -> Momentum | None:

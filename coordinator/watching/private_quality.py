@@ -5,7 +5,7 @@ from statistics import fmean
 from raflora.common.modes import Protection
 from raflora.common.privacy.queries import gradient_size
 from raflora.common.privacy.scores import describe_score
-from raflora.common.recipe.rules import noisy_size, step_signal
+from raflora.common.recipe.private import noisy_size, step_signal
 from raflora.common.telemetry.metric_names import CHANCE, LOW
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.state import State

@@ -10,7 +10,7 @@ from functools import lru_cache
 from types import MappingProxyType
 
 from raflora.common.modes import Protection
-from raflora.common.recipe.rules import has_local_pass
+from raflora.common.recipe.chat import has_local_pass
 from raflora.common.reports import leakage
 from raflora.common.reports.answer_scores import EXACT_MATCH
 from raflora.common.reports.clearance import CLEARED, IN_WORDS, UNTESTED, clearance_in

@@ -7,7 +7,7 @@ The coordinator times only training, so what follows the last round is counted i
 from collections.abc import Mapping
 from dataclasses import replace
 
-from raflora.common.recipe.rules import has_local_pass
+from raflora.common.recipe.chat import has_local_pass
 from raflora.common.tasks import task_spec
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.state import Client, State

@@ -12,9 +12,9 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.chat import has_local_pass
 from raflora.common.recipe.cursor import Cursor, round_blocks
 from raflora.common.recipe.epoch_parts import examples_in_round, plan_for_site
-from raflora.common.recipe.rules import has_local_pass
 from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.common.tasks import Target, task_spec
 from raflora.coordinator.settings_rules import counts_facts

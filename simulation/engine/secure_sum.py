@@ -14,8 +14,8 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import TrainedParts
 from raflora.common.privacy.noise import noise_part, total_variance, with_noise
 from raflora.common.privacy.queries import HEAD_QUERIES, Query
-from raflora.common.recipe.adapter_steps import unclipped_change
-from raflora.common.recipe.step_size import muon_reach
+from raflora.common.recipe.chat import unclipped_change
+from raflora.common.recipe.classifier import muon_reach
 from raflora.common.recipe.update_weight import update_weight
 from raflora.common.secure_aggregation.quantization import Words, usual_change
 from raflora.common.secure_aggregation.roster import Attempt, Member

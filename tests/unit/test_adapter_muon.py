@@ -11,7 +11,7 @@ from transformers import Trainer, TrainingArguments, default_data_collator
 from raflora.common.lora.adapter import Factors, effective, slice_adapter
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.adapter_steps import largest_change
+from raflora.common.recipe.chat import largest_change
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.custom.plan_overrides import applying_plan
 from raflora.worker.trainer.dp.training import train_with_dp_sgd

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.adapter_steps import MatrixKind, Role, matrix_step
+from raflora.common.recipe.chat import MatrixKind, Role, matrix_step
 from raflora.coordinator.aggregation.clipping import ChangeRule, Changes, MuonReach, clip
 
 BLOCK = (4096, 4096), (1024, 4096), (1024, 4096), (4096, 4096), (14336, 4096), (14336, 4096), (4096, 14336)

@@ -12,9 +12,9 @@ from core_adapters import prepare_for_core_training
 from raflora.common.errors import ConfigError, CorruptStore
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, initial_adapter, slice_adapter
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.classifier import full_steps
 from raflora.common.recipe.defaults import BY_TASK
 from raflora.common.recipe.families import layer_factor
-from raflora.common.recipe.step_size import full_steps
 from raflora.common.recipe.versions import _COORDINATOR_ONLY, FOURTH, VERSIONS, name_for_sites, recipe_named
 from raflora.common.tasks import TASKS
 from raflora.coordinator.aggregation.clipping import ChangeRule, MuonReach

@@ -7,7 +7,7 @@ from coordinators import SPEC
 from planned_runs import settings_with
 
 from raflora.common.errors import ProtocolTooOld
-from raflora.common.recipe.adapter_steps import round_distance
+from raflora.common.recipe.chat import round_distance
 from raflora.common.recipe.update_weight import UpdateWeight, update_weight
 from raflora.common.secure_aggregation.messages import BALANCES_SITES, HAS_STEP_WEIGHTS, Offer, check_marks
 from raflora.common.secure_aggregation.roster import Attempt, Member

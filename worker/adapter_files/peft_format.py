@@ -20,7 +20,7 @@ from safetensors.numpy import load
 from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors
 from raflora.common.lora.tensor_file import TensorFile
-from raflora.common.recipe.adapter_steps import Role
+from raflora.common.recipe.chat import Role
 from raflora.common.system.durable import durable_file, write_durably
 from raflora.common.system.threads import in_threads
 from raflora.common.tasks import task_spec

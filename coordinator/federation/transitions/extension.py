@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from math import floor
 
-from raflora.common.recipe.run_length import GROWTH, repeats_per_pass
+from raflora.common.recipe.chat import grown_passes, passes_within
+from raflora.common.recipe.round_plan import repeats_per_pass
 from raflora.coordinator.federation.events import TrainingChanged
 from raflora.coordinator.federation.learning import improvement_in
 from raflora.coordinator.federation.rules import Planning
@@ -24,8 +24,8 @@ def due_extension(state: State) -> TrainingChanged | None:
     is_set_by_operator = any(not change.is_planned for change in _changes_of_passes(state))
     if is_set_by_operator or state.finish_at or with_fixed_rounds(state):
         return None
-    growth = GROWTH if planning.trains_until_learned else 2
-    passes = min(most_passes(planning, current, records_in(state)), round(growth * current.passes, 6))
+    grown = grown_passes(current.passes, cools_down=planning.trains_until_learned)
+    passes = min(most_passes(planning, current, records_in(state)), grown)
     if passes <= current.passes or (found := improvement_in(state)) is None or found.round != state.round:
         return None
     num_rounds = rounds_for(state, passes)
@@ -46,8 +46,8 @@ def most_passes(planning: Planning, training: Training, records: Sequence[int]) 
     """Return the passes up to which a run of sites with so many records grows by itself."""
     limit = planning.max_passes or 0.0
     if planning.trains_until_learned:
-        parts = limit * planning.epoch_parts / repeats_per_pass(records, planning.epoch_parts, training.batch_size)
-        limit = min(limit, floor(round(parts, 6)) / planning.epoch_parts)
+        repeats = repeats_per_pass(records, planning.epoch_parts, training.batch_size)
+        limit = passes_within(limit, repeats_per_pass=repeats, epoch_parts=planning.epoch_parts)
     return max(training.passes or 0.0, limit)
 
 

@@ -12,8 +12,8 @@ from raflora.common.errors import InvalidRequest, ProtocolTooOld
 from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
+from raflora.common.recipe.classifier import MAX_MUON_STEP
 from raflora.common.recipe.round_plan import MAX_EPOCH_PARTS
-from raflora.common.recipe.step_size import MAX_MUON_STEP
 from raflora.common.recipe.versions import VERSIONS
 from raflora.common.reports.preprocessing import MAX_CHAT_TEMPLATE_CHARACTERS
 from raflora.common.reports.quantities import REQUESTED
@@ -161,7 +161,7 @@ def check_plan(plan: TrainingPlan, whose: str) -> None:
 def _check_recipe(plan: TrainingPlan, whose: str) -> None:
     if plan.recipe_name and plan.recipe_name not in VERSIONS:
         raise _invalid(f"{whose} recipe", plan.recipe_name, f"{' or '.join(VERSIONS)}; upgrade raflora")
-    if plan.uses_adapter_muon and not plan.recipe.weight_step:  # an unchanged update would hide no other in a sum
+    if plan.uses_adapter_muon and not plan.recipe.is_chat:  # an unchanged update would hide no other in a sum
         raise _invalid(f"{whose} recipe", plan.recipe_name, "one with steps for uses_adapter_muon")
     if plan.skew_factor and not plan.recipe.min_skew_factor <= plan.skew_factor <= 1:
         raise _invalid(f"{whose} skew_factor", plan.skew_factor, f"0, or {plan.recipe.min_skew_factor:g} to 1")

@@ -14,8 +14,8 @@ from pydantic import TypeAdapter
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.chat import has_local_pass
 from raflora.common.recipe.epoch_parts import examples_in_round
-from raflora.common.recipe.rules import has_local_pass
 from raflora.common.settings_paths import located_in_state, paths_from, with_paths
 from raflora.common.system.durable import write_durably
 from raflora.worker.agent.guard.policy import steps_of

@@ -15,12 +15,12 @@ from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.codec import StoredAdapter, check_file, check_layout
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import TrainedParts
-from raflora.common.recipe.adapter_steps import unclipped_change
+from raflora.common.recipe.chat import unclipped_change
+from raflora.common.recipe.classifier import muon_reach
 from raflora.common.recipe.cursor import Cursor
 from raflora.common.recipe.epoch_parts import plan_for_site
 from raflora.common.recipe.partial_training import TimeLimit, partial_weight, training_seconds
 from raflora.common.recipe.round_plan import min_batches_for
-from raflora.common.recipe.step_size import muon_reach
 from raflora.common.recipe.update_weight import update_weight
 from raflora.common.secure_aggregation.quantization import usual_change
 from raflora.common.secure_aggregation.training_roster import steps_in

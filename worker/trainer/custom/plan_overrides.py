@@ -14,7 +14,7 @@ from transformers import EarlyStoppingCallback, set_seed
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.rules import slice_rate
+from raflora.common.recipe.classifier import slice_rate
 from raflora.worker.trainer.attributes import override_attributes
 from raflora.worker.trainer.batches import MAX_SEED
 from raflora.worker.trainer.checkpoint_files import Resumable

@@ -1,6 +1,6 @@
 """The training step of `training.optimizer = "muon"`: Muon for lora_A, lora_B and the core matrix of every layer.
 
-common/recipe/adapter_steps.py has the sizes of the steps. The only state is one momentum per value, half of AdamW's.
+common/recipe/chat.py has the sizes of the steps. The only state is one momentum per value, half of AdamW's.
 """
 
 from collections import defaultdict
@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.adapter_steps import MatrixKind, Role, matrix_step
+from raflora.common.recipe.chat import MatrixKind, Role, matrix_step
 from raflora.worker.trainer.model.core_with_slice import core_of
 from raflora.worker.trainer.optim.muon import orthogonalized
 from raflora.worker.trainer.optim.weight_scale import WeightScale, scale_without_records

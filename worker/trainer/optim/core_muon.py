@@ -1,7 +1,7 @@
 """Muon for the core matrices that are trained with a slice: momentum, orthogonalized by Newton-Schulz iterations.
 
 A step changes every singular direction of a core's gradient by about the same amount, so the weak directions learn as
-fast as the strong ones. common/recipe/step_size.py has its size. The slope there is the sum of <G, O> over the cores,
+fast as the strong ones. common/recipe/classifier.py has its size. The slope there is the sum of <G, O> over the cores,
 for the gradient G and the orthogonalized momentum O: the fall of the loss per unit step.
 """
 
@@ -12,8 +12,8 @@ from typing import Any
 import torch
 
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.classifier import StepFactors, scheduled_factors, step_size
 from raflora.common.recipe.families import layer_factor
-from raflora.common.recipe.step_size import StepFactors, scheduled_factors, step_size
 from raflora.worker.trainer.optim.muon import orthogonalized
 
 

@@ -12,7 +12,7 @@ import torch
 from peft.tuners.lora import LoraLayer
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.rules import slice_rate
+from raflora.common.recipe.classifier import slice_rate
 from raflora.worker.trainer.checkpoint_files import Resumable
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.model.core_with_slice import core_drifts, named_cores

@@ -9,8 +9,8 @@ import torch
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import SLOPE_WEIGHT
-from raflora.common.recipe.adapter_steps import MatrixKind, Role, matrix_step
-from raflora.common.recipe.step_size import length_factor
+from raflora.common.recipe.chat import MatrixKind, Role, matrix_step
+from raflora.common.recipe.classifier import length_factor
 from raflora.worker.data.loading import Example
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.core import live_cores
