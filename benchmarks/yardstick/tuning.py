@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
-_MAX_PASSES = 48
+_MAX_PASSES = 24
 
 
 @dataclass(frozen=True)
