@@ -26,6 +26,7 @@ Probability = Annotated[float, Field(gt=0, lt=1)]
 Device = Annotated[str, Field(pattern=r"^(auto|cpu|mps|(cuda|xpu)(:[1-9]?[0-9])?)$")]
 CUSTOM = "custom"  # the task type in which every site runs a custom training script
 DEFAULT_CLASSIFIER = "openai/privacy-filter"  # of identifiers
+USUAL_HOLDOUT = 0.1
 _CLASSIFIERS = "identifier_classifiers"
 HUB_IDS = "a hub id is ORGANIZATION/NAME, such as distilbert/distilbert-base-uncased"
 
@@ -121,11 +122,11 @@ class DataConfig(Section):
     test: str | None = None
     """Test split used for evaluation, in any form of `train`. Required for an evaluator. Unset: the fraction
     `holdout` of the training data is held out as the test split."""
-    holdout: Probability = 0.1
+    holdout: Probability | Literal["auto"] = "auto"
     """Fraction of the training data that is held out as the test split when `test` is unset. A hash of each
     record's group, or else of its input, decides, so the fraction is met only on average. Without a
     privacy budget, a site with fewer than 100 groups or inputs starts with at least this fraction, rounded down.
-    At 0.1, a site that teaches facts in fewer than 1,000 records holds out no record that alone states one."""
+    `auto`: 0.1, but a site that teaches facts in fewer than 1,000 records holds out no record that alone states one."""
     teaches: Literal["auto", "task", "facts"] = "auto"
     """What a language model should learn from the records. `task`: to answer new prompts of their kind, as scored on
     held-out records. `facts`: what their answers state, which is counted and also trained on flashcards. `auto`: facts
@@ -301,6 +302,16 @@ class DataConfig(Section):
         if self.image_range is not None and not -math.inf < self.image_range[0] < self.image_range[1] < math.inf:
             raise ValueError(f"image_range {list(self.image_range)}: expected [black, white] with black < white")
         return self
+
+    @property
+    def holdout_share(self) -> float:
+        """`holdout` as a number."""
+        return USUAL_HOLDOUT if self.holdout == "auto" else self.holdout
+
+    @property
+    def as_stamped(self) -> DataConfig:
+        """The settings as digests of stored work and of privacy budgets cover them, with a number for `holdout`."""
+        return self.model_copy(update={"holdout": self.holdout_share})
 
     @property
     def has_groups(self) -> bool:

@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from raflora.worker.agent.privacy.units import settings_digest
+from raflora.worker.agent.result_cache import checkpoint_name, compute_data_stamp
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.data.facts import Dialogue, contradictions_in, facts_in
 from raflora.worker.data.loading import Reading, load_split
@@ -110,9 +112,22 @@ ONCE = [(f"Where is ward {n}?", f"In room R{n}.") for n in range(120)]
 
 def test_no_record_of_a_list_is_held_out_unless_the_site_chooses_a_share(tmp_path):
     assert split_of(tmp_path, ONCE)[1] == []
+    assert split_of(tmp_path, ONCE, holdout="auto")[1] == []
+    assert split_of(tmp_path, ONCE, holdout=0.1)[1]
     assert split_of(tmp_path, ONCE, holdout=0.2)[1]
     assert split_of(tmp_path, ONCE, teaches="task")[1]
     assert split_of(tmp_path, ONCE, trains_all_facts=False)[1]
+
+
+def test_auto_has_the_stamps_that_sites_stored_with_a_holdout_of_a_tenth(tmp_path):
+    def stamps(**given):
+        config = WorkerConfig(data=DataConfig(train=str(file), **given), model={"path": "model"})
+        return compute_data_stamp(config, "causal-lm"), checkpoint_name("", config, 1), settings_digest(config.data)
+
+    file = tmp_path / "records.jsonl"
+    file.touch()
+    assert stamps() == stamps(holdout=0.1)
+    assert set(stamps()).isdisjoint(stamps(holdout=0.2))
 
 
 def test_other_records_take_the_place_of_those_that_alone_state_a_fact(tmp_path):
@@ -128,6 +143,7 @@ def test_a_site_that_has_spared_its_facts_can_hold_out_later_records():
     records = [KeyedRow(Row("", Path(), {}), None, b"%d" % n) for n in range(1000)]
     rule = SplitRule(spares_facts=True)
     assert not hold_out(records[:500], config, rule)[1]
+    assert not hold_out(records[:500], config.model_copy(update={"holdout": 0.1}), rule)[1], "its split stays"
     assert hold_out(records, config, rule)[1]
     assert hold_out(records[:500], config.model_copy(update={"holdout": 0.2}), rule)[1]
 

@@ -60,7 +60,7 @@ def compute_data_stamp(config: WorkerConfig, task: str) -> str:
     lists = config.data.opt_out, config.data.public_values, config.data.personal_values
     files += [file_of(path.expanduser()) for path in lists if path]
     seen = [[str(path), path.stat().st_mtime_ns, path.stat().st_size] for path in files if path.is_file()]
-    dumped = config.model_dump(
+    dumped = config.model_copy(update={"data": config.data.as_stamped}).model_dump(
         mode="json", include={"model", "data"}, exclude={"model": _PLACEMENT, "data": _UNTRAINED}
     )
     stamped = migrate.stamped_settings(dumped, config.data)
@@ -105,7 +105,7 @@ def checkpoint_name(work: str, config: WorkerConfig, num_examples: int) -> str:
     """Return a name that changes with the settings and the opt-outs, even if the data has no stamp."""
     listed = file_of(config.data.opt_out.expanduser()) if config.data.opt_out else None
     listed_at = listed.stat().st_mtime_ns if listed and listed.exists() else 0
-    settings = config.model_dump_json(
+    settings = config.model_copy(update={"data": config.data.as_stamped}).model_dump_json(
         include={"model": True, "data": True, "policy": {"privacy"}},
         exclude={"model": _PLACEMENT, "data": migrate.omitted_from_checkpoint_name(config.data) | _UNTRAINED},
     )

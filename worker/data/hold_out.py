@@ -62,10 +62,10 @@ def split_rows(
     rows: list[Row], config: DataConfig, given: Fingerprinter, order: Sequence[int]
 ) -> tuple[list[Row], list[Row]]:
     """Return the training and test splits, holding out the first eligible records in `order`. Raises DataError."""
-    wanted = max(1, round(len(rows) * config.holdout))
+    wanted = max(1, round(len(rows) * config.holdout_share))
     if wanted >= len(rows):
         raise DataError(
-            f"{config.train}: {len(rows)} record(s) are too few to hold out {config.holdout:.0%} for evaluation; "
+            f"{config.train}: {len(rows)} record(s) are too few to hold out {config.holdout_share:.0%} for evaluation; "
             "provide more data or a test file"
         )
     copies = given(rows)
@@ -97,7 +97,7 @@ def warn_overlap(
     is_test = np.arange(len(rows)) >= len(train)
     copies = given(rows)
     if config.test is None:
-        _log_split(copies, is_test, max(1, round(len(rows) * config.holdout)))
+        _log_split(copies, is_test, max(1, round(len(rows) * config.holdout_share)))
     elif shared := _on_both_sides(copies, is_test):
         log.warning(
             "test records are copies of training records",

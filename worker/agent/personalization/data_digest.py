@@ -56,7 +56,7 @@ def changed_data(earlier: DataDigests, later: DataDigests) -> list[str]:
 def changed_settings(earlier: DataConfig, later: DataConfig) -> list[str]:
     """Return the keys with other values, among those that decide what is trained."""
     keys = [key for key, value in earlier if key not in _NOT_COMPARED and value != getattr(later, key)]
-    if later.holdout < earlier.holdout and not earlier.test:  # a larger one never applies to a site's model
+    if later.holdout_share < earlier.holdout_share and not earlier.test:  # a larger one never applies to a site's model
         keys.append("holdout")
     is_moved = Path(earlier.train).is_absolute() and Path(earlier.train).name == Path(later.train).name
     if earlier.train != later.train and not is_moved and not is_present(later.train):  # another Hub dataset

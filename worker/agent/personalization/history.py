@@ -288,7 +288,7 @@ def held_out(data: DataConfig) -> str:
         path = Path(data.test).expanduser()
         return f"{data.test} ({f'{path.stat().st_size} bytes' if path.is_file() else data.test_split})"
     by_group = f", by {by}" if (by := data.group_column or data.group_by) and data.group_by != "none" else ""
-    return f"{data.holdout:g} of {data.train}{by_group}" if data.train else ""
+    return f"{data.holdout_share:g} of {data.train}{by_group}" if data.train else ""
 
 
 def is_same_split(one: str, other: str) -> bool:

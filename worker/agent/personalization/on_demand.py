@@ -140,10 +140,10 @@ async def personalize_again(
     if current is None:
         _check_one_source(known, settings)
     else:
-        if current.data.holdout > settings.data.holdout and not current.data.test:
+        if current.data.holdout_share > settings.data.holdout_share and not current.data.test:
             why = "a larger one would test on records that the global adapter was trained on"
             log.warning("data.holdout stays as it was", holdout=settings.data.holdout, why=why)
-        holdout = min(current.data.holdout, settings.data.holdout)
+        holdout = min(current.data, settings.data, key=lambda data: data.holdout_share).holdout
         split = {"holdout": holdout, "test": current.data.test or settings.data.test}
         data = history.with_opt_outs_of(absolute_data(current.data.model_copy(update=split)), settings.data)
         limit = current.max_personalization_seconds

@@ -45,6 +45,7 @@ def too_few_to_audit(num_tested: int, unit: PrivacyUnit) -> str:
 
 def settings_digest(data: DataConfig) -> str:
     """Return a digest of the settings that decide who is in the test split."""
+    data = data.as_stamped
     sources = ("holdout",) if data.test is None else ("train", "train_split", "test", "test_split", "subset")
     deciding = [(key, value) for key, value in data if key.endswith("_column") or key in ("group_by", *sources)]
     return sha256(repr(sorted(pair for pair in deciding if pair[1] is not None)).encode()).hexdigest()[:16]

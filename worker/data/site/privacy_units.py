@@ -69,7 +69,9 @@ def split_independently(
         return list(rows), kept
     splits: tuple[list[Row], list[Row]] = [], []
     for row, group in zip(rows, groups, strict=True):
-        splits[int.from_bytes(blake2b(key_of(row, group), digest_size=8).digest()) < config.holdout * 2**64].append(row)
+        splits[
+            int.from_bytes(blake2b(key_of(row, group), digest_size=8).digest()) < config.holdout_share * 2**64
+        ].append(row)
     if not splits[0]:
         raise DataError(f"{config.train}: all {len(rows)} records were held out; add records, or set data.test")
     return splits

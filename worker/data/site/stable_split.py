@@ -14,7 +14,7 @@ from heapq import nsmallest
 
 import structlog
 
-from raflora.worker.config import DataConfig
+from raflora.worker.config import USUAL_HOLDOUT, DataConfig
 from raflora.worker.data.facts import Dialogue, facts_in
 from raflora.worker.data.site.record_keys import KeyedRow, dialogue_of
 from raflora.worker.data.site.used_records import UsedRecords
@@ -46,11 +46,11 @@ def first_rule(rule: SplitRule, records: Sequence[KeyedRow], config: DataConfig,
     if config.test is not None:
         return rule
     places = sorted({_place(one, rule) for one in records})
-    if places[-1] < config.holdout:
+    if places[-1] < config.holdout_share:
         return replace(rule, max_holdout=places[-1])
-    wanted = math.floor(round(config.holdout * len(places), 6)) if len(places) < _FEW_PLACES else 0
+    wanted = math.floor(round(config.holdout_share * len(places), 6)) if len(places) < _FEW_PLACES else 0
     first = places[: min(max(1, wanted), len(places) - 1)]
-    return replace(rule, also_held=tuple(place for place in first if place >= config.holdout))
+    return replace(rule, also_held=tuple(place for place in first if place >= config.holdout_share))
 
 
 def teaches_facts(rule: SplitRule, records: Sequence[KeyedRow], config: DataConfig, mark: MarkPersons) -> bool:
@@ -65,7 +65,7 @@ def teaches_facts(rule: SplitRule, records: Sequence[KeyedRow], config: DataConf
 
 def sparing_facts(rule: SplitRule, records: Sequence[KeyedRow], config: DataConfig, mark: MarkPersons) -> SplitRule:
     """Return a small site's first rule such that it holds out no record that alone teaches a fact."""
-    if config.test is not None or not _may_spare(records, config):
+    if config.test is not None or config.holdout != "auto" or not _may_spare(records, config):
         return rule
     held = sorted({_place(one, rule) for one in hold_out(records, config, rule)[1]})
     spare = spare_places(_dialogues_of(records, config, mark), [_place(one, rule) for one in records], held)
@@ -92,8 +92,8 @@ def spare_places(records: Sequence[Dialogue], places: Sequence[float], held: Seq
 
 
 def _may_spare(records: Sequence[KeyedRow], config: DataConfig) -> bool:
-    """A site that has chosen a task or its `data.holdout` gets that share."""
-    return config.teaches != "task" and config.holdout == DataConfig().holdout and len(records) < MAX_SPARING_RECORDS
+    """A site that has chosen a task or another share gets that share. Writing down the usual one moves no split."""
+    return config.teaches != "task" and config.holdout_share == USUAL_HOLDOUT and len(records) < MAX_SPARING_RECORDS
 
 
 def _dialogues_of(records: Sequence[KeyedRow], config: DataConfig, mark: MarkPersons) -> list[Dialogue]:
@@ -103,7 +103,7 @@ def _dialogues_of(records: Sequence[KeyedRow], config: DataConfig, mark: MarkPer
 
 def hold_out(records: Sequence[KeyedRow], config: DataConfig, rule: SplitRule) -> Sides:
     """Return the records on each side of the hash."""
-    share = min(max(config.holdout, rule.min_holdout), rule.max_holdout)
+    share = min(max(config.holdout_share, rule.min_holdout), rule.max_holdout)
     if rule.spares_facts and _may_spare(records, config):
         share = 0.0
     sides: Sides = [], []
@@ -119,8 +119,8 @@ def check_sides(sides: Sides, config: DataConfig) -> None:
     records = [*train, *test]
     if len(records) == 1:
         raise DataError(
-            f"{config.train}: 1 record(s) are too few to hold out {config.holdout:.0%} for evaluation; provide more "
-            "data or a test file"
+            f"{config.train}: 1 record(s) are too few to hold out {config.holdout_share:.0%} for evaluation; "
+            "provide more data or a test file"
         )
     if records[0].person and len({one.person for one in records}) == 1:
         by = f"data.group_column {config.group_column!r}" if config.group_column else "data.group_by"
