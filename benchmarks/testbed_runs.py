@@ -53,20 +53,17 @@ def federate(
     sites = [replace(site, validation=site.validation[: ceil(HOLDOUT * site.num_examples)]) for site in sites]
     setup = Setup(manifest, sites, bed.work)
     checkpoint = initialize_federation(setup).checkpoint
-    evaluated = {}
     continued = [float(word.removeprefix(_THEN)) for word in words if word.startswith(_THEN)]
     while not checkpoint.is_over:
         checkpoint = publish_next(setup, checkpoint).checkpoint
         if checkpoint.state.is_evaluation_due:
-            evaluated[checkpoint.state.round] = checkpoint.adapter
             on_evaluation(checkpoint)
         if checkpoint.state.has_finished and continued:
             request = ChangeTraining(training_of(manifest.training), {}, passes=continued.pop())
             checkpoint = replace(checkpoint, state=step(checkpoint.state, request, checkpoint.now).state)
     if checkpoint.state.is_paused:
         raise SystemExit(f"{kind}: {checkpoint.state.pause_reason}")
-    best = checkpoint.state.best
-    return FinishedFederation(setup, replace(checkpoint, adapter=evaluated[best.round]) if best else checkpoint)
+    return FinishedFederation(setup, replace(checkpoint, adapter=checkpoint.result))
 
 
 def manifest_of(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -> Manifest:

@@ -218,6 +218,9 @@ class RoundsSection(Section):
     passes: float | None = Field(default=None, gt=0, le=1000)
     """The passes over each client's records, which are divided into rounds as by a coordinator whose transfers take no
     time. Local-only and pooled arms make as many."""
+    max_passes: float | None = Field(default=None, gt=0, le=1000)
+    """The limit up to which a language model's preset adds `passes`, as in a coordinator's `rounds.max_passes`. Unset:
+    that of `raflora init`. At `passes` or below, the clients do not evaluate, and so count no facts."""
     quorum: float = Field(default=0.5, gt=0, le=1)
     """The fraction of the sampled clients that must send an update. A round that misses this quorum is repeated."""
     evaluate_every: int = Field(default=5, ge=1)

@@ -279,7 +279,9 @@ def load_work(prepared: PreparedExperiment, *, lora_rank: int, is_private: bool 
     sys.modules.setdefault("lomo_optim", None)  # type: ignore[arg-type] # None marks the module as missing
     # The seed affects only PEFT's initial factors, which every slice replaces.
     model = load_model(prepared.model_config, prepared.order(lora_rank=lora_rank, seed=0), is_private=is_private)
-    examples = Examples(prepared.train_examples, prepared.test_examples, prepared.collator_for(model))
+    examples = Examples(
+        prepared.train_examples, prepared.test_examples, prepared.collator_for(model), prepared.preprocessing
+    )
     work = TorchWork(model, examples)
     freeze_imports()  # the model is long-lived, so the garbage collector need not scan it
     return work

@@ -19,6 +19,7 @@ from pydantic import ValidationError
 from transformers import AutoConfig
 
 from raflora.common.errors import ConfigError
+from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.tasks import Input, task_spec
 from raflora.simulation.data import digits
 from raflora.simulation.data.activation_cache import ActivationSource, cached_activations, with_cached_encoder
@@ -28,7 +29,7 @@ from raflora.simulation.data.feature_files import EncodingCallback, Features
 from raflora.simulation.data.text_data import DIGITS, Corpus, DataLocator, read_test, read_train
 from raflora.simulation.experiment import DataSection, ExperimentConfig, ModelSection
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.data.loading import Example
+from raflora.worker.data.loading import DescribesPreprocessing, Example
 from raflora.worker.trainer.activation_cache import with_cache_indices
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.base_model import device_of, digest_of_weights, resolve_folder
@@ -93,6 +94,7 @@ class PreparedExperiment:
     test_labels: NDArray[np.int64]
     contents: InputDigests
     collator_for: Callable[[AdaptedModel], Collator]  # takes the model that `load_model` returns
+    preprocessing: Preprocessing | None = None
 
     def order(self, *, lora_rank: int, seed: int) -> ModelOrder:
         """Return the second argument of `load_model`; the first is `model_config`."""
@@ -226,6 +228,7 @@ def _plain(
         test_labels=test.labels,
         contents=_checked_digests(files, train, (train_examples, test_examples), folder),
         collator_for=lambda model: model.task.prepare(model.folder, model.base, model.labels, config).collator,
+        preprocessing=preparation.preprocessing() if isinstance(preparation, DescribesPreprocessing) else None,
     )
 
 

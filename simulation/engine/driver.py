@@ -68,6 +68,12 @@ class Checkpoint:
     drifts: Drifts = field(default_factory=dict)  # of the clients that trained in the last round
     positions: Mapping[str, float] = field(default_factory=dict)  # with `rounds.passes`, in each client's records
     transfers: TransferFiles | None = None  # with `adapter.transfer = "changes"`
+    best: Adapter | None = None  # if the clients evaluate
+
+    @property
+    def result(self) -> Adapter:
+        """The adapter that the clients keep."""
+        return self.best or self.adapter
 
     @property
     def is_over(self) -> bool:

@@ -44,6 +44,9 @@ def evaluate_published(driver: Driver, opened: OpenRound) -> None:
         if counts_facts(setup.manifest):
             evaluation = replace(evaluation, sums=evaluate(EvaluationSet("facts", client.train)).knowledge.sums)
         driver.ask(SubmitEvaluation(name, token, opened.number, opened.attempt, got.digest, evaluation))
+    at = driver.checkpoint
+    if at.state.best is None or at.state.best.round == opened.number:
+        driver.checkpoint = replace(at, best=at.adapter if at.state.best else None)
 
 
 def exchange_statistics(driver: Driver, opened: OpenRound, callbacks: RoundCallbacks) -> None:

@@ -374,6 +374,7 @@ class _RoundDriver(Driver):
             upload_bytes=self._upload_bytes,
             newest_change_bytes=newest_change_bytes,
             seconds=time.perf_counter() - self._started,
+            positions=self.checkpoint.positions,
             **{name: digest_of(content) for name, content in self.checkpoint.files()},
         )
 
@@ -387,6 +388,7 @@ class SimulatedRecord:
     newest_change_bytes: int  # the size of this round's change to the base model
     base_digest: str = ""  # the digest of the accumulated base model change; empty if there is none
     seconds: float  # wall-clock time on this machine; informational only
+    positions: Mapping[str, float]  # as in Checkpoint
     drifts_digest: str = ""  # the digest of the clients' drifts for the next round; empty if there are none
     transfers_digest: str = ""  # likewise, of the TransferFiles
 

@@ -58,7 +58,7 @@ def gains_of(
     setup = over.setup
     # Sort by rank, so that the model changes rank as rarely as possible.
     clients = sorted(setup.population, key=lambda client: (client.rank, client.client_id))
-    last = AdapterDistributor(setup.manifest, over.checkpoint.adapter)
+    last = AdapterDistributor(setup.manifest, over.checkpoint.result)
     rows = []
     setup.work.put_base({})
     if setup.has_builtin_training and has_local_pass(setup.manifest.model.task, setup.manifest.recipe):

@@ -144,6 +144,9 @@ def coordinator_config(
     if arm.preset != "init-private":  # its cores are small, whatever the clients could train
         adapter["global_rank"] = max(adapter["global_rank"], *(client.rank for client in population))
     lengths = preset_round_lengths(arm.preset, experiment.model.task)
+    lengths |= {"max_passes": rounds.max_passes} if rounds.max_passes and "max_passes" in lengths else {}
+    if not rounds.passes or lengths.get("max_passes", 0) <= rounds.passes:
+        lengths["evaluate_every"] = 0  # nothing depends on the clients' evaluations, and the report's are central
     may_skip = rounds.passes and lengths.get("skip_small_sites") and per_round == len(population)
     return CoordinatorConfig(
         name=experiment.name,
@@ -159,7 +162,6 @@ def coordinator_config(
             min_clients=min(per_round, max(MIN_ORGANISATIONS, ceil(rounds.quorum))) if may_skip else per_round,
             fraction=per_round / len(population),
             quorum=rounds.quorum,
-            evaluate_every=0,  # the simulation evaluates centrally, on data that no client holds
             max_failures=1,  # the same work on the same slice would diverge again
             max_clients=max(len(population), 1),
             seed=run.key.seed,
@@ -198,7 +200,7 @@ def settings_of(
         "model": _model_settings(experiment.model),
         "data": experiment.data.model_dump(mode="json", exclude={"folder"} | experiment.data.unset),
         "clients": _dump(experiment.clients, newer={"size_ratio"}),
-        "rounds": _dump(experiment.rounds, newer={"validates", "passes"}),
+        "rounds": _dump(experiment.rounds, newer={"validates", "passes", "max_passes"}),
         "training": _dump(
             experiment.training,
             newer={"optimizer", "core_optimizer", "drift_correction", "epoch_parts", "freeze_token_layers", "replay"},

@@ -112,12 +112,15 @@ class RunStore:
             earlier=adapter_of(state.earlier_digest) if state.earlier_digest else None,
             drifts=drifts_of(read(drifts)) if drifts else {},
             transfers=TransferFiles.from_content(read(transfers)) if transfers else None,
+            positions=measured.get("positions", {}),
+            best=adapter_of(state.best.adapter_digest) if state.best else None,
         )
 
     def commit(self, advance: CheckpointUpdate) -> Checkpoint:
         """Make a round durable, and return its checkpoint. The blobs come first, then all events in one transaction."""
         checkpoint = advance.checkpoint
         keep = {self._blobs.put(encode(checkpoint.adapter)), checkpoint.state.earlier_digest}
+        keep |= {checkpoint.state.best.adapter_digest} if checkpoint.state.best else set()
         keep |= {self._blobs.put(content) for _, content in checkpoint.files()}
         entries = [
             entry_of(event, self._sequence + position, at)

@@ -1,36 +1,31 @@
 """In every round, a simulation publishes the same bytes as a coordinator with real workers."""
 
-import asyncio
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from coordinators import Observer, observing, serving
 from numpy_site import CONTENTS, run_plan
+from served_simulation import serve, served, told_by
 from tiny_models import SIDES, VIT_ORDER, save_vit, side_images
 
-from raflora.cli.setup.spec import spec_json
-from raflora.coordinator.config import BaseModelConfig, CoordinatorConfig
-from raflora.coordinator.federation.events import AdapterPublished, FederationFounded, RoundOpened
+from raflora.coordinator.config import BaseModelConfig
+from raflora.coordinator.federation.events import AdapterPublished
 from raflora.coordinator.global_adapter.merging import report_from_json
 from raflora.coordinator.manifest import Manifest, transfers_changes
-from raflora.coordinator.server_config import ServerConfig
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
-from raflora.simulation.clients.local_work import LocalWork
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient, make_population
 from raflora.simulation.engine.driver import Setup
 from raflora.simulation.engine.federation import initialize_federation, publish_next
 from raflora.simulation.engine.run import RunProgress, RunResources, coordinator_config, execute_run
 from raflora.simulation.schedule import RunPlan
-from raflora.v1 import admin_pb2, status_pb2
-from raflora.worker.agent.run import work
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.data.loading import load_data
 from raflora.worker.trainer.model.adapter import load_model
@@ -42,7 +37,6 @@ WHOLE = {"method": "raflora", "shrinkage": "sqrt-share", "download": "whole"}
 CORRECTED = {"preset": "init", "drift_correction": True}
 TERNARY = {**CORRECTED, "preset": "init-secure", "set": {"adapter.remainder": "ternary"}}
 MUON = {"adapter.head": "trained", "training.optimizer": "muon", "adapter.transfer": "changes"}
-JOIN_SECONDS = 200.0  # for processes that import torch; a bound, not an expectation
 
 
 @pytest.fixture(autouse=True)
@@ -102,19 +96,6 @@ def material_in(folder: Path, modules_to_save: tuple[str, ...] = ()) -> RunResou
     )
 
 
-def served(config: CoordinatorConfig, folder: Path, work: LocalWork) -> CoordinatorConfig:
-    """Adapt the simulation's settings for a real coordinator that reads the adapter spec from a file."""
-    folder.mkdir()
-    (folder / "spec.json").write_text(spec_json(work.spec, work.base_model_digest))
-    return config.model_copy(
-        update={
-            "state_dir": folder,
-            "server": ServerConfig(listen="127.0.0.1:0"),
-            "adapter": config.adapter.model_copy(update={"spec": folder / "spec.json"}),
-        }
-    )
-
-
 def worker_of(folder: Path, base: Path, address: str, client: SimulatedClient) -> WorkerConfig:
     """Return the settings of a worker that has the simulated client's training data."""
     state_dir = folder / client.client_id
@@ -130,37 +111,6 @@ def worker_of(folder: Path, base: Path, address: str, client: SimulatedClient) -
         model=ModelConfig(path=str(base), device="cpu", offline=True),
         data=DataConfig(train=str(state_dir / "train.jsonl"), test=str(base / "test.jsonl")),
     )
-
-
-async def until(observer: Observer, is_so: Callable[[status_pb2.FederationStatus], bool]) -> None:
-    """Watch the federation until its status satisfies `is_so`."""
-    async for answer in observer.status.WatchStatus(status_pb2.WatchStatusRequest(), timeout=JOIN_SECONDS):
-        if is_so(answer.status):
-            return
-
-
-async def serve(config: CoordinatorConfig, folder: Path, base: Path, clients: tuple[SimulatedClient, ...]) -> None:
-    """Run the federation over gRPC. As in the simulation, no round opens until every client has joined."""
-    async with serving(config) as address, observing(address) as observer:
-        await until(observer, lambda status: status.phase != status_pb2.PHASE_WAITING_FOR_SPEC)
-        await observer.admin.Pause(admin_pb2.PauseRequest())
-        async with asyncio.TaskGroup() as group, asyncio.timeout(JOIN_SECONDS):
-            for client in clients:
-                group.create_task(work(worker_of(folder, base, address, client)))
-            await until(observer, lambda status: status.clients_known == len(clients))
-            await observer.admin.Resume(admin_pb2.ResumeRequest())
-
-
-def told_by(journal_file: Path) -> tuple[str, list[tuple[str, ...]], list[str]]:
-    """A journal's manifest digest, the cohorts it drew and the adapters it published."""
-    journal = SqlJournal(f"sqlite:///{journal_file}")
-    try:
-        events = [event_of(entry) for entry in journal.read("points")]
-    finally:
-        journal.close()
-    (manifest,) = [event.manifest_digest for event in events if isinstance(event, FederationFounded)]
-    cohorts = [tuple(client for client, _ in event.cohort) for event in events if isinstance(event, RoundOpened)]
-    return manifest, cohorts, [event.adapter_digest for event in events if isinstance(event, AdapterPublished)]
 
 
 def clipped_in(journal_file: Path) -> list[str]:
@@ -210,7 +160,7 @@ async def assert_same_bytes(method, per_round, num_rounds, modules_to_save, tmp_
     config = served(config, tmp_path / "real", material.work(8))
     assert (config.adapter.remainder == "ternary") == (method is TERNARY)
     assert transfers_changes(config) == (method.get("set") is MUON)
-    await serve(config, tmp_path, base, clients)
+    await serve(config, clients, partial(worker_of, tmp_path, base))
 
     simulated = told_by(tmp_path / "simulated" / "journal.sqlite")
     real = told_by(tmp_path / "real" / "journal.sqlite")
@@ -254,5 +204,5 @@ async def test_real_sites_get_the_step_weights_of_simulated_ones(preset, tmp_pat
 
     weighted, expected = simulated(step_weights="balanced")
     assert expected.state.adapter_digest != simulated(step_weights=True)[1].state.adapter_digest
-    await serve(served(weighted, tmp_path / "real", work), tmp_path, tmp_path / "base", clients)
+    await serve(served(weighted, tmp_path / "real", work), clients, partial(worker_of, tmp_path, tmp_path / "base"))
     assert told_by(tmp_path / "real" / "journal.sqlite")[2] == [expected.state.adapter_digest]
