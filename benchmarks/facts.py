@@ -5,7 +5,6 @@ Except in the arm `real`, the run is simulated, and no identifier is replaced.
 
   clinics   three sites with 40 chats each train SmolLM2-135M-Instruct as it is published, at rank 16. A tenth is held
             out. An answer is right if it has the fact's values. The patients' numbers are asked as they were trained.
-  short     the clinics with the options that shorten the README's quickstart: ten blocks, and a global rank of 16.
   desks     three help desks with 45 chats each (help_desks.py) train the last ten blocks of that model, at rank 16.
             A question is asked by itself, and after a customer's name and number.
   lists     six sites with --facts prices, durations and rooms in all train the testbed (testbed.py), at their --ranks.
@@ -40,7 +39,6 @@ from typing import Any
 from benchmarks import help_desks, invented_facts, testbed
 from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
-from benchmarks.common.unpadded_work import UnpaddedWork
 from benchmarks.real_federation import Site, run_federation
 from benchmarks.site_model_tables import CHAT_MODEL
 from benchmarks.testbed_runs import HOLDOUT, federate, pairs_by_site, trained_alone
@@ -86,7 +84,7 @@ class _Study:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the arms, and print all results of the file."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--source", choices=("clinics", "short", "desks", "lists"), default="lists")
+    parser.add_argument("--source", choices=("clinics", "desks", "lists"), default="lists")
     parser.add_argument("--facts", type=int, default=180, help="of the lists, at all sites together")
     parser.add_argument("--wordings", type=int, default=invented_facts.TRAINED_WORDINGS, help="of each listed fact")
     parser.add_argument("--ranks", type=int, nargs="+", default=[GLOBAL_RANK], help="of the lists' sites, in turn")
@@ -98,8 +96,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     set_up_logs("text", "error")
     for seed in given.seeds:
         with TemporaryDirectory() as folder:
-            if given.source in ("clinics", "short"):
-                setting, study = {"model": CHAT_MODEL, "facts": 18}, _clinics(seed, is_short=given.source == "short")
+            if given.source == "clinics":
+                setting, study = {"model": CHAT_MODEL, "facts": 18}, _clinics(seed)
             elif given.source == "desks":
                 setting, study = {"model": CHAT_MODEL, "facts": 45}, _desks(seed)
             else:
@@ -215,7 +213,7 @@ def _lists(seed: int, given: argparse.Namespace, folder: Path) -> _Study:
     lists = invented_facts.price_lists(seed, given.facts, given.wordings)
     splits = [pairs_by_site(testbed.MODEL, records) if records else {} for records in lists]
     ranks = dict(zip(sorted(splits[0]), cycle(given.ranks)))
-    bed = load_splits([split.get(name, []) for split in splits for name in ranks], ranks, folder, work=UnpaddedWork)
+    bed = load_splits([split.get(name, []) for split in splits for name in ranks], ranks, folder)
 
     def figures(model: SiteAdapter) -> _Figures:
         sites = [SimulatedSite(bed.work, site) for site in bed.sites]
@@ -226,7 +224,7 @@ def _lists(seed: int, given: argparse.Namespace, folder: Path) -> _Study:
     return _Study(bed, figures)
 
 
-def _clinics(seed: int, *, is_short: bool) -> _Study:
+def _clinics(seed: int) -> _Study:
     clinics = invented_facts.clinics(seed)
     chats: dict[str, list[dict[str, Any]]] = {}
     for record in clinics.chats:
@@ -234,8 +232,7 @@ def _clinics(seed: int, *, is_short: bool) -> _Study:
     cut = round(HOLDOUT * len(clinics.chats) / len(chats))
     train = [own[cut:] for own in chats.values()]
     held_out = [own[:cut] for own in chats.values()]
-    targets = [help_desks.LAST_BLOCKS] if is_short else []
-    bed, loaded = load_chats([*train, *held_out, *held_out], dict.fromkeys(chats, _CLINICS_RANK), targets)
+    bed, loaded = load_chats([*train, *held_out, *held_out], dict.fromkeys(chats, _CLINICS_RANK))
     chat = general_chat(loaded, tokenizer_in(loaded.folder))
     assert chat is not None
     general = RetentionCheck(loaded, chat, [*QUESTIONS, *UNSEEN])
@@ -257,7 +254,7 @@ def _clinics(seed: int, *, is_short: bool) -> _Study:
             "wrong_facts": {each.text: wrong[each.text] for each in clinics.facts if each.text in wrong},
         }
 
-    return _Study(bed, figures, chats, ["--target-modules", *targets, "--global-rank", "16"] if is_short else [])
+    return _Study(bed, figures, chats)
 
 
 def _desks(seed: int) -> _Study:

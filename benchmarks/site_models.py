@@ -33,7 +33,6 @@ import numpy as np
 
 from benchmarks import testbed
 from benchmarks.common.resumable_arms import run_missing_arms
-from benchmarks.common.unpadded_work import UnpaddedWork
 from benchmarks.real_sources import SOURCES
 from benchmarks.site_model_tables import CHAT_MODEL, print_tables
 from benchmarks.testbed_runs import HOLDOUT, PASSES, federate, manifest_of, pairs_by_site, trained_alone
@@ -216,7 +215,7 @@ def _load(given: argparse.Namespace, folder: Path) -> Testbed:
         split[name][:most] for split, most in zip(held_out, _HELD_OUT[given.model], strict=True) for name in sizes
     ]
     ranks = dict(zip(sizes, cycle((GLOBAL_RANK, GLOBAL_RANK // 8))))
-    return load_splits(splits, ranks, folder, given.model, work=UnpaddedWork)
+    return load_splits(splits, ranks, folder, given.model)
 
 
 if __name__ == "__main__":

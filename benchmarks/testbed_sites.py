@@ -48,7 +48,6 @@ def load_splits(
     base_model: str = testbed.MODEL,
     targets: Sequence[str] = (),
     *,
-    work: type[TorchWork] = TorchWork,
     untrained: Sequence[Collection[int]] = (),
 ) -> Testbed:
     """Save the model in `folder`, and load it. `splits` has the sites' training, then validation, then test records.
@@ -73,7 +72,8 @@ def load_splits(
         examples = [_without(each, places) for each, places in zip_longest(examples, untrained, fillvalue=())]
     assert len(examples) == len(pairs), "the sites are ranges of the records"
     used = loaded.preprocessing and replace(loaded.preprocessing, prompt_template=testbed.TEMPLATE)
-    return Testbed(work(model, Examples(examples, (), preparation.collator, used)), _sites_of(splits, ranks), pairs)
+    work = TorchWork(model, Examples(examples, (), preparation.collator, used))
+    return Testbed(work, _sites_of(splits, ranks), pairs)
 
 
 def load_chats(

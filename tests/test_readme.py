@@ -9,16 +9,16 @@ from statistics import fmean
 
 import pytest
 
-from benchmarks.facts import shares_in
-from benchmarks.headline_picture import DEFAULT, MODELS, SHORT, percentages
-from benchmarks.site_model_tables import ALONE, BASE, CHAT_MODEL, OWN, mean, settings_in
+from benchmarks.facts import models_in, shares_in
+from benchmarks.site_model_tables import settings_in
 from benchmarks.testbed import MODEL as PYTHIA
+from benchmarks.yardstick import tables
+from benchmarks.yardstick.tasks import PUBLIC_TASKS
 from raflora.cli.main import main
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = "docs/explanation/results.md"
 BENCHMARKS = "benchmarks/README.md"
-POOLED = "Pooled training"
 # The rows `default` of the .jsonl files have these settings, with plain updates. If `init` changes, run them again.
 MEASURED_DEFAULT = {
     "adapter": {
@@ -80,18 +80,28 @@ def spread(percents):
     return f"{fmean(percents):.0f}{span}" if percents else "not run"
 
 
+def percentages(arm):
+    """Return each seed's own and other facts, general answers and recited numbers at the clinics."""
+
+    def share(row, figure):
+        return fmean(found / asked for found, asked in (model[figure] for model in models_in(row).values()))
+
+    rows = [row for row in rows_in("facts.jsonl") if (row["source"], row["arm"]) == ("clinics", arm)]
+    seeds = [[100 * each for each in (*shares_in(row), share(row, "general"), share(row, "numbers"))] for row in rows]
+    return list(zip(*seeds, strict=True))
+
+
 def clinic_rows():
-    return [list(map(spread, percentages(arm))) for arm in MODELS]
+    return [list(map(spread, percentages(arm))) for arm in ("base", "alone 1e-3 12", "real", "pooled 1e-3 12")]
+
+
+def yardstick_rows(table):
+    return lambda: [row[1:] for row in table(rows_in("yardstick.jsonl"))[1:]]
 
 
 def replay_rows():
     arms = "default secure", "default secure training.replay=false"
-    return [list(map(spread, percentages(("clinics", arm)))) for arm in arms]
-
-
-def fact_cell(facts, arm, whose):
-    rows = [row for row in rows_in("facts.jsonl") if (row["facts"], row["arm"]) == (facts, arm)]
-    return spread([100 * shares_in(row)[whose] for row in rows])
+    return [list(map(spread, percentages(arm))) for arm in arms]
 
 
 def learned_rows():
@@ -125,38 +135,6 @@ def request_rows():
     alone = [site["alone"] for site in joined]
     figures = (joined, "right"), (alone, "right"), (joined, "others_right"), (alone, "others_right")
     return [[f"{100 * site[figure]:.0f}" for site in sites] for sites, figure in figures]
-
-
-def continued_rows():
-    short = "default rounds.max_passes=3 rounds.evaluate_every=1"
-    arms = "default rounds.passes=6 rounds.max_passes=6 rounds.evaluate_every=1", f"{short} then=6", f"{short} then=7"
-    return [[fact_cell(180, arm, whose) for whose in (0, 1)] for arm in arms]
-
-
-def site_runs():
-    """Return the runs of SmolLM2 and of Pythia."""
-    runs = settings_in(rows_in("site-models.jsonl"))
-    return [runs[CHAT_MODEL, "multidogo", 800], runs[PYTHIA, "multidogo", 2000]]
-
-
-def site_cells(sites):
-    if not sites:
-        return ["not run"] * 4
-    shares = (f"{100 * mean(sites, figure):.1f}" for figure in ("right", "others_right"))
-    return [*shares, *(f"{mean(sites, figure):.3f}" for figure in ("test", "others"))]
-
-
-def gain_rows():
-    chat, small = site_runs()
-    three_passes = small.arms["default rounds.max_passes=3"]["sites"]
-    models = (small.models[BASE], small.models[ALONE], small.models[OWN], three_passes, small.models[POOLED])
-    return list(map(site_cells, (*models, *(chat.models[name] for name in (BASE, ALONE, OWN, POOLED)))))
-
-
-def ratios_to_alone():
-    return [
-        run.default["sites"][name]["test"] / alone["test"] for run in site_runs() for name, alone in run.alone.items()
-    ]
 
 
 def privacy_rows():
@@ -218,13 +196,13 @@ def small_budget_rows():
 @pytest.mark.parametrize(
     ("page", "heading", "expected"),
     [
+        (RESULTS, "Right answers in %", yardstick_rows(tables.score_table)),
+        (RESULTS, "CPU seconds", yardstick_rows(tables.time_table)),
         (RESULTS, "Model", clinic_rows),
         (RESULTS, "Answers of", ordinary_rows),
         (RESULTS, "Data", learned_rows),
         (RESULTS, "A site's records", request_rows),
         (BENCHMARKS, "The clinics on raw records", replay_rows),
-        (BENCHMARKS, "Run", continued_rows),
-        (BENCHMARKS, "Model and training", gain_rows),
         (RESULTS, "Protection", private_language_rows),
         (BENCHMARKS, "Protection, task and metric", privacy_rows),
         (BENCHMARKS, "Model, sites and metric", small_rows),
@@ -239,13 +217,7 @@ def test_a_table_has_the_figures_of_its_file(page, heading, expected):
 
 def test_the_readme_has_the_figures_of_the_results():
     readme = " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
-    own, others, general, numbers = map(fmean, percentages(DEFAULT))
-    assert f"{own:.0f} % of the questions on its own facts and {others:.0f} % of those on the" in readme
-    assert f"recites {numbers:.0f} % of the patients' numbers" in readme
-    assert f"keeps {general:.0f} % of the base model's general answers" in readme
-    own, others, general, _ = map(fmean, percentages(SHORT))
-    assert own == pytest.approx(others)
-    assert f"{own:.0f} % of the facts right, and keep {general:.0f} % of the general answers" in readme
-    (real,) = (row for row in rows_in("facts.jsonl") if (row["source"], row["arm"]) == DEFAULT)
-    assert ["Cleared at this site" in line for (line,) in real["tests"].values()] == [True] * 3
-    assert f"worst ends {100 * (max(ratios_to_alone()) - 1):.0f} % above" in readme
+    rows = rows_in("yardstick.jsonl")
+    for kind, layout in tables.RUNS.values():
+        right = fmean(fmean(map(tables.mean_right, tables.reported(rows, task, kind, layout))) for task in PUBLIC_TASKS)
+        assert f" {100 * right:.0f} %" in readme.partition("![")[0]

@@ -10,14 +10,15 @@ from benchmarks.yardstick.tasks import TASKS, TUNING_SEED
 
 type Row = dict[str, Any]
 
+PUBLISHED = Path(__file__).resolve().parents[2] / "docs/results/yardstick.jsonl"
 EQUAL = "3-equal"
 # By title, the kind of arm and its layout.
-COLUMNS = {
-    "Pooled": ("pooled", EQUAL),
-    "FedAvg": ("fedavg", EQUAL),
-    "Default": ("default", EQUAL),
-    "Default, three unequal sites": ("default", "3-unequal"),
-    "Default, six unequal sites": ("default", "6-unequal"),
+RUNS = {
+    "Pooled, tuned": ("pooled", EQUAL),
+    "FedAvg, tuned, 3 sites of rank 32": ("fedavg", EQUAL),
+    "raFLoRA, 3 sites of rank 32": ("default", EQUAL),
+    "raFLoRA, 4 sites of rank 16 and 2 of rank 4": ("default", "6-unequal"),
+    "raFLoRA, 3 sites held to rank 4": ("default", "3-unequal"),
 }
 _MISSING = "not run"
 
@@ -40,15 +41,15 @@ def reported(rows: Iterable[Row], task: str, kind: str, layout: str) -> list[Row
 
 def score_table(rows: Sequence[Row]) -> list[list[str]]:
     """Return the right answers of the model that all sites share."""
-    cells = [
-        [task, *(_percent(map(mean_right, reported(rows, task, *each))) for each in COLUMNS.values())] for task in TASKS
-    ]
-    return [["Right answers in %", *COLUMNS], *cells]
+    table = [["Right answers in %", *TASKS]]
+    for title, (kind, layout) in RUNS.items():
+        table.append([title, *(_percent(map(mean_right, reported(rows, task, kind, layout))) for task in TASKS)])
+    return table
 
 
 def time_table(rows: Sequence[Row]) -> list[list[str]]:
     """Return the mean passes and CPU seconds of three equal sites."""
-    table = [["CPU seconds", "FedAvg", "Default", "Default, to FedAvg's score", "Passes of FedAvg; of the default"]]
+    table = [["CPU seconds", "FedAvg", "raFLoRA", "raFLoRA, to FedAvg's score", "Passes of FedAvg; of raFLoRA"]]
     for task in TASKS:
         fedavg = {row["seed"]: row for row in reported(rows, task, "fedavg", EQUAL)}
         pairs = [(fedavg[row["seed"]], row) for row in reported(rows, task, "default", EQUAL) if row["seed"] in fedavg]

@@ -72,7 +72,8 @@ _READERS: Mapping[str, Callable[[Path, str], list[Record]]] = {
     "clinc150": _clinc150,
     "banking77": _banking77,
 }
-TASKS = (*_READERS, FACTS)
+PUBLIC_TASKS = tuple(_READERS)
+TASKS = (*PUBLIC_TASKS, FACTS)
 
 
 def _listed(fields: Mapping[str, str]) -> str:

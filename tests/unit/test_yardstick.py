@@ -1,0 +1,29 @@
+"""The yardstick's search for a baseline's settings, and what its tables count."""
+
+import pytest
+
+from benchmarks.yardstick.tables import EQUAL, score_table, time_table
+from benchmarks.yardstick.tuning import Tuned, tune
+
+
+def row(arm, seed, right, **figures):
+    return {"task": "snips", "layout": EQUAL, "seed": seed, "arm": arm, "right": {"site0": right}, **figures}
+
+
+@pytest.mark.parametrize("best", [Tuned(2.5e-4, 12), Tuned(4e-3, 6), Tuned(1e-3, 24)])
+def test_the_search_finds_the_best_rate_and_passes(best):
+    assert tune(Tuned(1e-3, 6), lambda each: -abs(each.rate - best.rate) - abs(each.passes - best.passes)) == best
+
+
+def test_runs_for_tuning_and_with_a_changed_default_are_not_reported():
+    rows = [row("pooled 0.001 6", 100, 0.9), row("default weight_step=1", 0, 0.9)]
+    rows += [row("default", 0, 0.2), row("default", 1, 0.4)]
+    heading, *table = score_table(rows)
+    assert [cells[heading.index("snips")] for cells in table[:3]] == ["not run", "not run", "30 (20 to 40)"]
+
+
+@pytest.mark.parametrize(("right", "shown"), [(0.3, "25"), (0.5, "not reached in 1 of 1")])
+def test_the_time_to_the_score_of_fedavg_includes_the_local_passes(right, shown):
+    curve = [[1, 10, 0.2], [2, 20, 0.3], [3, 30, 0.4]]
+    own = row("default", 0, 0.4, seconds=35, local_pass_seconds=5, passes=3, curve=curve)
+    assert time_table([row("fedavg 0.001 6", 0, right, seconds=50), own])[1] == ["snips", "50", "35", shown, "6; 3"]
