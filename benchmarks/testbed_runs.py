@@ -6,7 +6,6 @@ smallest site's rank, with AdamW. It takes further words:
 
   secure          with secure aggregation
   NAME=VALUE      a changed setting or constant, such as `training.replay=false` or `aggregation.shrinkage="unset"`
-  then=PASSES     when the run has finished, the operator continues it up to so many
 
 Transfers take no time.
 """
@@ -23,9 +22,7 @@ from benchmarks.testbed_sites import TASK, Testbed
 from raflora.common.recipe.chat import RECIPE_5
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import default_settings, round_lengths
-from raflora.coordinator.federation.requests import ChangeTraining
-from raflora.coordinator.federation.step import step
-from raflora.coordinator.manifest import Manifest, training_of
+from raflora.coordinator.manifest import Manifest
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.driver import Checkpoint, Setup
 from raflora.simulation.engine.federation import initialize_federation, publish_next
@@ -36,7 +33,6 @@ from raflora.worker.agent.personalization.recipe import local_only, single_run
 
 PASSES = 3
 HOLDOUT = 0.1  # of a site's records, as by default
-_THEN = "then="
 _UNSET = "unset"
 
 
@@ -53,14 +49,10 @@ def federate(
     sites = [replace(site, validation=site.validation[: ceil(HOLDOUT * site.num_examples)]) for site in sites]
     setup = Setup(manifest, sites, bed.work)
     checkpoint = initialize_federation(setup).checkpoint
-    continued = [float(word.removeprefix(_THEN)) for word in words if word.startswith(_THEN)]
     while not checkpoint.is_over:
         checkpoint = publish_next(setup, checkpoint).checkpoint
         if checkpoint.state.is_evaluation_due:
             on_evaluation(checkpoint)
-        if checkpoint.state.has_finished and continued:
-            request = ChangeTraining(training_of(manifest.training), {}, passes=continued.pop())
-            checkpoint = replace(checkpoint, state=step(checkpoint.state, request, checkpoint.now).state)
     if checkpoint.state.is_paused:
         raise SystemExit(f"{kind}: {checkpoint.state.pause_reason}")
     return FinishedFederation(setup, replace(checkpoint, adapter=checkpoint.result))
@@ -74,9 +66,7 @@ def manifest_of(bed: Testbed, kind: str, words: Sequence[str], global_rank: int)
     settings["rounds"] = {"min_clients": min(3, len(bed.sites)), "passes": PASSES}
     settings["rounds"] |= round_lengths(TASK) if kind == "default" else {}
     constants = []
-    for name, change in tomllib.loads(
-        "\n".join(word for word in words if "=" in word and not word.startswith(_THEN))
-    ).items():
+    for name, change in tomllib.loads("\n".join(word for word in words if "=" in word)).items():
         if name in settings:
             settings[name] = {key: value for key, value in (settings[name] | change).items() if value != _UNSET}
         else:

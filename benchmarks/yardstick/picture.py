@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 from statistics import fmean
 
-from benchmarks.yardstick.tables import RUNS, PUBLISHED, mean_right, reported, rows_in
+from benchmarks.yardstick.tables import PUBLISHED, RUNS, mean_right, reported, rows_in
 from benchmarks.yardstick.tasks import PUBLIC_TASKS
 from raflora.simulation.report.plotting import FAINT, INK, Plot, new_figure, styles_for, write_png
 
