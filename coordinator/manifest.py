@@ -521,7 +521,8 @@ def trained_parts_of(source: Manifest | CoordinatorConfig) -> TrainedParts:
 def transfers_changes(source: Manifest | CoordinatorConfig) -> bool:
     """Return whether `adapter.transfer = "changes"` applies."""
     adapter = source.adapter
-    return adapter.transfer == "changes" and adapter.gives_whole_adapter and recipe_of(source).is_chat
+    is_possible = adapter.gives_whole_adapter and not (isinstance(source, Manifest) and source.retired.lacks_replicas)
+    return adapter.transfer == "changes" and is_possible and recipe_of(source).is_chat
 
 
 def remainder_bytes(spec: AdapterSpec, adapter: AdapterConfig, rank: int) -> int:

@@ -61,6 +61,7 @@ class Retired:
     settings: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)  # by section, for the manifest's digest
     has_data_bases: bool = False  # the sites may have sent basis sketches
     has_parts: bool = False  # moments gave recipe 4 parts of an epoch, without which a round would train on more
+    lacks_replicas: bool = False  # moments ruled out the transfer of changes
     changes_uploads: bool = False  # what the sites sent under those rules cannot be merged under today's
 
 
@@ -77,6 +78,7 @@ def retired_in(manifest: Mapping[str, Any]) -> Retired:
         settings={name: settings for name, settings in found.items() if settings},
         has_data_bases=has_cores and adapter.get("bases") == "data",
         has_parts=has_muon and adapter.get("core_merge") == "moments",
+        lacks_replicas=has_cores and adapter.get("core_merge") == "moments",
         changes_uploads=any(found.values()) or (is_slowed and manifest["aggregation"].get("masked", False)),
     )
 

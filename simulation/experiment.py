@@ -217,7 +217,7 @@ class RoundsSection(Section):
     """The number of federated rounds in every run, unless `passes` is set."""
     passes: float | None = Field(default=None, gt=0, le=1000)
     """The passes over each client's records, which are divided into rounds as by a coordinator whose transfers take no
-    time. Local-only and pooled arms make as many."""
+    time. Local-only and pooled arms without a preset make as many."""
     max_passes: float | None = Field(default=None, gt=0, le=1000)
     """The limit up to which a language model's preset adds `passes`, as in a coordinator's `rounds.max_passes`. Unset:
     that of `raflora init`. At `passes` or below, the clients do not evaluate, and so count no facts."""

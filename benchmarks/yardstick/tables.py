@@ -34,9 +34,11 @@ def mean_right(row: Row) -> float:
 
 
 def reported(rows: Iterable[Row], task: str, kind: str, layout: str) -> list[Row]:
-    """Return one run per seed, without those for tuning and those with a changed default."""
-    own = (row for row in rows if (row["task"], row["layout"]) == (task, layout) and row["seed"] < TUNING_SEED)
-    return [row for row in own if (row["arm"] if kind == "default" else row["arm"].split()[0]) == kind]
+    """Return one run per seed: of the unchanged default, or of the baseline that was best on validation records."""
+    own = [row for row in rows if (row["task"], row["layout"]) == (task, layout)]
+    tried = [row for row in own if row["seed"] == TUNING_SEED and row["arm"].split()[0] == kind != "default"]
+    arm = max(tried, key=mean_right)["arm"] if tried else kind
+    return [row for row in own if row["arm"] == arm and row["seed"] < TUNING_SEED]
 
 
 def score_table(rows: Sequence[Row]) -> list[list[str]]:

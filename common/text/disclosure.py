@@ -26,8 +26,7 @@ SHORT_ROUNDS = (
 )
 MAX_PASSES = (
     "the rounds make up to {passes:g} passes over this site's records. If it has fewer than {records:,} {unit}, a pass "
-    "can train each one up to {repeats} times. The operator can add passes, and so can the coordinator if the whole "
-    "federation has few records"
+    "can train each one up to {repeats} times. The operator can add passes"
 )
 PARTIAL_UPDATES = (
     "if a round's time runs out, an update from fewer records, which reveals more of each, and its number of steps: "

@@ -1,6 +1,7 @@
 """The simulated rounds in which nobody trains: evaluations and head statistics. No client drops out."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial, reduce
 
@@ -38,11 +39,12 @@ def evaluate_published(driver: Driver, opened: OpenRound) -> None:
         scaling = setup.manifest.scaling(assignment.rank)
         evaluate = partial(setup.work.evaluate, got.adapter, scaling=scaling, remainder=got.remainder)
         evaluation = Evaluation(0)
-        if client.validation.size:
-            found = evaluate(EvaluationSet("validation", client.validation))
-            evaluation = Evaluation(found.num_examples, {**found.metrics, LOSS: found.loss})
-        if counts_facts(setup.manifest):
-            evaluation = replace(evaluation, sums=evaluate(EvaluationSet("facts", client.train)).knowledge.sums)
+        with suppress(*DIVERGENCES):  # the round then has no score, and the run's own evaluation reports it
+            if client.validation.size:
+                found = evaluate(EvaluationSet("validation", client.validation))
+                evaluation = Evaluation(found.num_examples, {**found.metrics, LOSS: found.loss})
+            if counts_facts(setup.manifest):
+                evaluation = replace(evaluation, sums=evaluate(EvaluationSet("facts", client.train)).knowledge.sums)
         driver.ask(SubmitEvaluation(name, token, opened.number, opened.attempt, got.digest, evaluation))
     at = driver.checkpoint
     if at.state.best is None or at.state.best.round == opened.number:

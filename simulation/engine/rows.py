@@ -15,6 +15,7 @@ from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.rules import part_of
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.migrate import current_report
 from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.driver import has_diverged
@@ -84,7 +85,7 @@ def _run_row(run: RunPlan, manifest: Manifest, population: Sequence[SimulatedCli
         download_bytes=sum(body["simulation"]["download_bytes"] for body in bodies),
         upload_bytes=sum(body["simulation"]["upload_bytes"] for body in bodies),
         forecast_factor=forecast_collapse(census, cohort).factor,
-        initial_energy_ratio=_initial_energy_ratio([RoundReport.from_json(body["report"]) for body in bodies]),
+        initial_energy_ratio=_initial_energy_ratio([_report_in(body) for body in bodies]),
         seconds=sum(body["simulation"]["seconds"] for body in bodies),
         cpu_seconds=sum(body.get("cpu_seconds") or math.nan for body in bodies),
     )
@@ -106,7 +107,7 @@ def _initial_energy_ratio(reports: Sequence[RoundReport]) -> float:
 
 
 def _round_row(key: RunKey, learning_rate: float, record: RoundRecord, body: dict[str, Any]) -> RoundRow:
-    report = RoundReport.from_json(body["report"])
+    report = _report_in(body)
     measured = body["simulation"]
     updates = [contribution.update for contribution in record.contributions]
     num_examples = sum(update.covered_examples for update in updates)
@@ -139,5 +140,9 @@ def _partition_rows(key: RunKey, record: RoundRecord, body: dict[str, Any]) -> l
             contributors=partition.contributors,
             effective_contributors=partition.effective_contributors,
         )
-        for partition in RoundReport.from_json(body["report"]).partitions
+        for partition in _report_in(body).partitions
     ]
+
+
+def _report_in(body: dict[str, Any]) -> RoundReport:
+    return RoundReport.from_json(current_report(body["report"]))

@@ -145,7 +145,8 @@ def coordinator_config(
         adapter["global_rank"] = max(adapter["global_rank"], *(client.rank for client in population))
     lengths = preset_round_lengths(arm.preset, experiment.model.task)
     lengths |= {"max_passes": rounds.max_passes} if rounds.max_passes and "max_passes" in lengths else {}
-    if not rounds.passes or lengths.get("max_passes", 0) <= rounds.passes:
+    has_fixed_rounds = experiment.model.script or experiment.privacy.epsilon or not rounds.passes
+    if has_fixed_rounds or lengths.get("max_passes", 0) <= (rounds.passes or 0):
         lengths["evaluate_every"] = 0  # nothing depends on the clients' evaluations, and the report's are central
     may_skip = rounds.passes and lengths.get("skip_small_sites") and per_round == len(population)
     return CoordinatorConfig(

@@ -204,7 +204,7 @@ def enlarge_output_layer():
 
 async def test_a_secure_federation_whose_loss_falls_makes_the_passes_that_its_consent_text_states(run, capsys):
     enlarge_output_layer()
-    short = "rounds.passes=1", "rounds.max_passes=2", "rounds.adapt_to_size=false", "evaluation.scored_answers=0"
+    short = "rounds.passes=1", "rounds.max_passes=2", "evaluation.scored_answers=0"
     config = await initialized(run, ("--secure-aggregation",), *short, "training.learning_rate=1e-2")
     async with serving(config):
         sites = [await joined(run, name, 96, "home=off", "compared_prompts=0") for name in "abc"]

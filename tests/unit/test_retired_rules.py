@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 from coordinators import SPEC, config_of
+from numpy_site import NumpyWork, material_on, run_plan
 from planned_runs import Run
 from rounds import ADA, BOB, CEM, after, claims, founded, joins, opened, trains, uploads
 
@@ -12,13 +13,20 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.coordinator.federation.events import TrainingChanged
 from raflora.coordinator.federation.evolve import evolve
 from raflora.coordinator.federation.requests import ChangeRules, RollBack
+from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.state import Phase
 from raflora.coordinator.federation.step import pending
+from raflora.coordinator.federation.transitions.upgrades import has_outdated_round
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.settings_checks import check_unchanged
 from raflora.coordinator.settings_rules import rules_of
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
+from raflora.simulation.data.population import make_population
+from raflora.simulation.engine.driver import Setup
+from raflora.simulation.engine.federation import initialize_federation, publish_next
+from raflora.simulation.engine.rows import results_of
+from raflora.simulation.engine.run import coordinator_config
 from raflora.worker.policy_config import SitePolicy
 
 CORES = {"adapter__download": "whole", "adapter__core": True, "training__core_optimizer": "muon"}
@@ -39,6 +47,20 @@ def test_a_manifest_keeps_its_bytes_and_its_parts_with_or_without_the_old_settin
     assert (rules.exchanges_statistics, rules.has_data_bases, rules.is_migrated) == (False, True, True)
     assert config_of(tmp_path, **CORES, **RETIRED, training__epoch_parts=3) == today
     check_unchanged(stored, today)
+
+
+def test_a_simulation_reads_the_reports_that_counted_moments():
+    plan = run_plan()
+    work = NumpyWork()
+    material = material_on(work)
+    clients = make_population(material.train_labels, None, plan.experiment.clients, validation=0.2, seed=0)
+    setup = Setup(Manifest.of(coordinator_config(plan, material, clients), work.spec, ""), clients, work)
+    state = publish_next(setup, initialize_federation(setup).checkpoint).checkpoint.state
+    body = json.loads(state.history[0].report_json)
+    body["report"] |= {"lacks_moments": False, "updates_without_moments": 0}
+    stored = replace(state, history=(replace(state.history[0], report_json=json.dumps(body)),))
+    (old,), (new,) = (results_of(plan, setup.manifest, clients, each).rounds for each in (stored, state))
+    assert old == new
 
 
 def test_a_policy_with_the_old_switches_opens():
@@ -63,6 +85,12 @@ def test_only_the_first_start_after_the_upgrade_discards_a_closed_round():
     assert (opened(state).number, opened(state).attempt, opened(state).contributions) == (1, 2, ())
     state = after(*trains(ADA), start=state)
     assert after(restart, start=state) == state
+
+
+def test_an_evaluation_is_still_summed_at_the_first_start_after_the_upgrade():
+    state = after(joins(ADA), joins(BOB), start=founded(min_clients=2))
+    evaluating = replace(state, open=replace(opened(state), kind=Kind.EVALUATE))
+    assert [has_outdated_round(each, is_migrated=True) for each in (state, evaluating)] == [True, False]
 
 
 def upgraded_with_few_records(rounds, chosen_rate=None):

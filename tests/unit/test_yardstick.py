@@ -16,7 +16,7 @@ def test_the_search_finds_the_best_rate_and_passes(best):
 
 
 def test_runs_for_tuning_and_with_a_changed_default_are_not_reported():
-    rows = [row("pooled 0.001 6", 100, 0.9), row("default weight_step=1", 0, 0.9)]
+    rows = [row("pooled 0.001 6", 100, 0.9), row("pooled 0.1 6", 0, 0.1), row("default weight_step=1", 0, 0.9)]
     rows += [row("default", 0, 0.2), row("default", 1, 0.4)]
     heading, *table = score_table(rows)
     assert [cells[heading.index("snips")] for cells in table[:3]] == ["not run", "not run", "30 (20 to 40)"]
@@ -25,5 +25,6 @@ def test_runs_for_tuning_and_with_a_changed_default_are_not_reported():
 @pytest.mark.parametrize(("right", "shown"), [(0.3, "25"), (0.5, "not reached in 1 of 1")])
 def test_the_time_to_the_score_of_fedavg_includes_the_local_passes(right, shown):
     curve = [[1, 10, 0.2], [2, 20, 0.3], [3, 30, 0.4]]
+    fedavg = [row("fedavg 0.001 6", seed, right, seconds=50) for seed in (0, 100)]
     own = row("default", 0, 0.4, seconds=35, local_pass_seconds=5, passes=3, curve=curve)
-    assert time_table([row("fedavg 0.001 6", 0, right, seconds=50), own])[1] == ["snips", "50", "35", shown, "6; 3"]
+    assert time_table([*fedavg, own])[1] == ["snips", "50", "35", shown, "6; 3"]

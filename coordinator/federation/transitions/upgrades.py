@@ -12,6 +12,8 @@ from raflora.coordinator.federation.transitions.masked_rounds import abandon_att
 
 def has_outdated_round(state: State, *, is_migrated: bool) -> bool:
     """Return whether today's rules cannot merge what is open. `is_migrated`: that of the rules after the restart."""
+    if state.open_training is None and state.exchange is None:
+        return False  # an evaluation follows no training rule
     training = state.open_training and state.open_training.training
     return (is_migrated and not state.known_rules.is_migrated) or bool(training and training.is_outdated)
 
@@ -23,7 +25,10 @@ def end_of_outdated_round(state: State, rules: Rules, now: float) -> tuple[Event
     reason = "it began under training rules that an upgrade has removed"
     if state.exchange is not None:
         return (exchange_failed(state, reason, now),)
-    return (abandon_attempt(state.known_rules, state.open_training, reason),) if state.open_training else ()
+    assert state.open_training is not None, "one of the two is open"  # noqa: S101
+    if state.open_training.step.is_unmasking:
+        reason += "; its unmasking had begun, so resume only with the same sites"
+    return (abandon_attempt(state.known_rules, state.open_training, reason),)
 
 
 def due_upgrade(state: State) -> TrainingChanged | None:

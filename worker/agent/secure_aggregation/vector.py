@@ -46,7 +46,7 @@ class KeptTraining:
     freezes_head: bool = False
     update_layout: Layout | None = None  # if the update also holds core matrices; None: `layout`
     muon_reach: float = 0.0  # see `step_size.muon_reach`
-    unclipped_change: float = 0.0  # see `adapter_steps.unclipped_change`
+    unclipped_change: float = 0.0  # see `chat.unclipped_change`
     omitted_modules: frozenset[str] = frozenset()  # their factors and cores count as unchanged
 
     @cached_property
