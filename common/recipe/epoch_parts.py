@@ -5,7 +5,7 @@ The parts are fixed and disjoint. If two overlapped, the difference of their sum
 
 from dataclasses import replace
 from itertools import pairwise
-from math import ceil
+from math import ceil, sqrt
 
 import numpy as np
 from numpy.typing import NDArray
@@ -43,12 +43,17 @@ def shuffled(num_examples: int) -> NDArray[np.int64]:
 
 
 def plan_for_site(plan: TrainingPlan, num_examples: int, min_examples: int = 1) -> TrainingPlan:
-    """Return the plan with the site's own number of parts, which is 1 if any would be below `min_examples`."""
+    """Return the plan with the site's own number of parts, which is 1 if any would be below `min_examples`.
+
+    A site with fewer parts repeats its records. Its steps are shorter, or a chat model would lose general answers.
+    """
     if not plan.has_parts:
         return replace(plan, epoch_parts=0)
     parts = parts_of(num_examples, plan.epoch_parts, plan.batch_size)
     count = len(parts) if min(map(len, parts)) >= min_examples else 1
-    return replace(plan, epoch_parts=count)
+    factor = sqrt(count / plan.epoch_parts)
+    rate = factor * plan.learning_rate
+    return replace(plan, learning_rate=rate, muon_step=factor * plan.muon_step, epoch_parts=count)
 
 
 def _current_part(plan: TrainingPlan, num_examples: int) -> range:

@@ -32,10 +32,12 @@ def test_a_part_of_a_sorted_file_is_a_sample_of_all_of_it():
 
 
 @pytest.mark.parametrize(("count", "min_examples", "parts"), [(960, 320, 3), (960, 321, 1), (64, 1, 2), (20, 1, 1)])
-def test_a_small_site_has_fewer_parts_at_the_same_rate(count, min_examples, parts):
+def test_a_site_with_fewer_parts_takes_shorter_steps_once(count, min_examples, parts):
     own = plan_for_site(PLAN, count, min_examples)
     assert examples_in_round(own, count) == count // parts
-    assert own == replace(PLAN, epoch_parts=parts)
+    factor = (parts / 3) ** 0.5
+    assert (own.learning_rate, own.muon_step) == pytest.approx((1e-3 * factor, 0.2 * factor))
+    assert plan_for_site(own, count).learning_rate == own.learning_rate
 
 
 def test_personalization_takes_two_epochs():
