@@ -13,7 +13,6 @@ from benchmarks.facts import models_in, shares_in
 from benchmarks.site_model_tables import settings_in
 from benchmarks.testbed import MODEL as PYTHIA
 from benchmarks.yardstick import tables
-from benchmarks.yardstick.tasks import PUBLIC_TASKS
 from raflora.cli.main import main
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -218,6 +217,14 @@ def test_a_table_has_the_figures_of_its_file(page, heading, expected):
 def test_the_readme_has_the_figures_of_the_results():
     readme = " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
     rows = rows_in("yardstick.jsonl")
-    for kind, layout in tables.RUNS.values():
-        right = fmean(fmean(map(tables.mean_right, tables.reported(rows, task, kind, layout))) for task in PUBLIC_TASKS)
-        assert f" {100 * right:.0f} %" in readme.partition("![")[0]
+
+    def percent(kind):
+        runs = (tables.reported(rows, task, kind, tables.EQUAL) for task in tables.compared_tasks(rows))
+        return f"{100 * fmean(fmean(map(tables.mean_right, seeds)) for seeds in runs):.0f} %"
+
+    assert f"get {percent('default')} of the answers right" in readme
+    assert (
+        f"Tuned FedAvg gets {percent('fedavg')}, and tuned training on the pooled records {percent('pooled')}" in readme
+    )
+    _, others, general, _ = map(fmean, percentages("real"))
+    assert f"answers {others:.0f} % of the questions on the other clinics' facts, and keeps {general:.0f} %" in readme

@@ -41,6 +41,11 @@ def reported(rows: Iterable[Row], task: str, kind: str, layout: str) -> list[Row
     return [row for row in own if row["arm"] == arm and row["seed"] < TUNING_SEED]
 
 
+def compared_tasks(rows: Sequence[Row]) -> list[str]:
+    """Return the tasks that have every run."""
+    return [task for task in TASKS if all(reported(rows, task, *run) for run in RUNS.values())]
+
+
 def score_table(rows: Sequence[Row]) -> list[list[str]]:
     """Return the right answers of the model that all sites share."""
     table = [["Right answers in %", *TASKS]]

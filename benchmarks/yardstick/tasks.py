@@ -72,8 +72,7 @@ _READERS: Mapping[str, Callable[[Path, str], list[Record]]] = {
     "clinc150": _clinc150,
     "banking77": _banking77,
 }
-PUBLIC_TASKS = tuple(_READERS)
-TASKS = (*PUBLIC_TASKS, FACTS)
+TASKS = (*_READERS, FACTS)
 
 
 def _listed(fields: Mapping[str, str]) -> str:
