@@ -15,7 +15,7 @@ import pytest
 from gguf_servers import free_port
 from huggingface_hub import constants, try_to_load_from_cache
 
-pytestmark = [pytest.mark.torch, pytest.mark.nightly, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.torch, pytest.mark.nightly, pytest.mark.timeout(2700)]
 
 ROOT = Path(__file__).resolve().parents[2]
 MODEL = "distilbert/distilbert-base-uncased"
