@@ -1,4 +1,4 @@
-"""Plot the published results: `python -m benchmarks.yardstick.picture docs/images/headline.png`."""
+"""Plot the published results: `python -m benchmarks.yardstick.plot docs/images/headline.png`."""
 
 import sys
 from pathlib import Path
@@ -8,7 +8,7 @@ from benchmarks.yardstick.tables import PUBLISHED, RUNS, compared_tasks, mean_ri
 from raflora.simulation.report.plotting import FAINT, INK, Plot, new_figure, styles_for, write_png
 
 
-def main(picture: str) -> None:
+def main(file: str) -> None:
     """Draw the means as bars, and the range of several seeds as a line."""
     rows = rows_in(PUBLISHED)
     tasks = compared_tasks(rows)
@@ -26,7 +26,7 @@ def main(picture: str) -> None:
         axis.invert_yaxis()
         axis.grid(visible=False)
         axis.set_title(f"{task}\n(% right)", fontsize=10)
-    write_png(Plot("headline", "Right answers", "", drawing), Path(picture))
+    write_png(Plot("headline", "Right answers", "", drawing), Path(file))
 
 
 if __name__ == "__main__":
