@@ -312,12 +312,9 @@ def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
             "! The operator can read your updates. In a round of two organizations, so can the other one.",
         )
     if handshake.protection is Protection.SECURE and handshake.has_extra_core and not config.evaluator:
-        yield disclosure.SHARED_RANK.format(handshake.min_organisations)
-        if 0 < config.rank < handshake.model.global_rank:
-            yield (
-                f"your rank {config.rank} can thus limit all sites; `raflora probe` shows whether this machine trains "
-                "a higher one, if need be with offloading"
-            )
+        shared = disclosure.SHARED_RANK.format(handshake.min_organisations)
+        own = f"your rank {config.rank} can limit all sites; `raflora probe` may fit a higher one by offloading"
+        yield Line(f"{shared}, so {own}", own) if 0 < config.rank < handshake.model.global_rank else shared
     if (budget := config.policy.privacy) is None:
         if is_private and not config.evaluator:
             yield f"! no privacy budget, although the federation proposes epsilon {handshake.epsilon:g}"

@@ -80,7 +80,7 @@ def test_a_site_is_told_before_its_rank_limits_the_others(mode, rank, is_told, t
     model = ModelRequest("tiny", "", "causal-lm", (), ("q",), (), 8, 0)
     handshake = HandshakeResult(1, "fed", model, BATCH_SIZE, has_extra_core=True, **MODES[mode])
     lines = shortened(privacy_lines(WorkerConfig.model_validate(settings), handshake))
-    assert any("can thus limit all sites" in line and "offloading" in line for line in lines) == is_told
+    assert any("can limit all sites" in line and "offloading" in line for line in lines) == is_told
 
 
 def test_a_declined_upload_is_not_named(tmp_path) -> None:
