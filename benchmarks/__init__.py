@@ -23,8 +23,7 @@
     facts.py           right answers on a site's own and on the other sites' facts (invented_facts.py)
     whole_way.py       the time and memory of every command, beside plain_libraries.py
     real_federation.py  a federation of processes, as its users run it, for these two
-    site_models.py     each site's model on real sources (real_sources.py), compared with training alone and pooled
-    private_language.py  what a privacy budget and replaced identifiers cost a language model
+    private_language.py  what a privacy budget and replaced identifiers cost a language model (real_sources.py)
     testbed*.py        the small language model, the sites and the runs of these benchmarks
     bleu.py            BLEU of a simulated federation on E2E
     own_voice.py       whether each site gets its own sign-off from the shared adapter

@@ -40,11 +40,10 @@ from benchmarks import help_desks, invented_facts, testbed
 from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
 from benchmarks.real_federation import Site, run_federation
-from benchmarks.site_model_tables import CHAT_MODEL
+from benchmarks.testbed import CHAT_MODEL
 from benchmarks.testbed_runs import HOLDOUT, federate, pairs_by_site, trained_alone
 from benchmarks.testbed_sites import GLOBAL_RANK, Testbed, as_chat, load_chats, load_splits
 from benchmarks.unseen_questions import UNSEEN
-from raflora.common.recipe.chat import RECIPE_5
 from raflora.common.system.digests import digest_of_file
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.watching.verdict import ended_too_early
@@ -153,8 +152,7 @@ def _run(study: _Study, seed: int, real: Path, arm: str) -> dict[str, Any]:
 
 
 def _baseline(study: _Study, site: SimulatedClient, rate: float, passes: int) -> _Figures:
-    (model,) = trained_alone(study.bed, site, rate, steps=passes * ceil(site.num_examples / RECIPE_5.batch_size))
-    return study.figures(model)
+    return study.figures(trained_alone(study.bed, site, rate, passes))
 
 
 def _federated(study: _Study, words: Sequence[str]) -> dict[str, Any]:

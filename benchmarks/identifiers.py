@@ -231,7 +231,7 @@ def listed_names(detectors: Detectors | None, *, are_named: bool) -> dict[str, A
     own = tokens[: _READER_SITES * _READER_RECORDS]
     names = [tokenizer.decode([token]).strip() for token in own]
     original = [Record("", *update_reader.texts_of(token, name)) for token, name in zip(own, names, strict=True)]
-    trained = pairs_of(detectors.replace(original, names if are_named else ()) if detectors else original)
+    trained = testbed.pairs_of(detectors.replace(original, names if are_named else ()) if detectors else original)
     # The model needs every name in its vocabulary, which the unused test records provide.
     unused = [([tokens[0]], tokens[start : start + 50]) for start in range(0, len(tokens), 50)]
     sites = [trained[number::_READER_SITES] for number in range(_READER_SITES)]
@@ -245,14 +245,9 @@ def listed_names(detectors: Detectors | None, *, are_named: bool) -> dict[str, A
     rows = np.vstack(update_reader.Place("", _LAST_LAYERS, of_outputs=True).rows_in(adapter))
     answered = {token for _, response in trained for token in response}
     listed = update_reader.listed_tokens(rows, vocabulary, len(answered))
-    wanted = {token for _, response in pairs_of(original) for token in response} & {*own}
+    wanted = {token for _, response in testbed.pairs_of(original) for token in response} & {*own}
     counts = {"names": len(wanted), "left": len(wanted & answered), "listed": len(wanted & listed)}
     return {"model": testbed.MODEL, **counts, "other_names_listed": len(listed & {*tokens} - wanted)}
-
-
-def pairs_of(records: Sequence[Record]) -> list[testbed.Pair]:
-    """Return the records' tokens."""
-    return testbed.tokenized([each.prompt for each in records], [each.response for each in records])
 
 
 @cache

@@ -14,7 +14,7 @@ from typing import Any
 from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
 from benchmarks.real_federation import Site, final_status, run_federation
-from benchmarks.site_model_tables import CHAT_MODEL
+from benchmarks.testbed import CHAT_MODEL
 
 _CUISINES = ("Chinese", "French", "Italian")
 _RANK = 16

@@ -35,7 +35,6 @@ from transformers import AutoTokenizer
 from benchmarks import testbed
 from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
-from benchmarks.identifiers import pairs_of
 from benchmarks.real_sources import Record, multidogo
 from benchmarks.testbed_runs import federate, pairs_by_site
 from benchmarks.testbed_sites import GLOBAL_RANK, TASK, Testbed, load_splits
@@ -99,7 +98,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def _run(given: argparse.Namespace, arm: str) -> dict[str, Any]:
     train, *held_out = multidogo(given.data)
-    original = [each for each, pair in zip(train, pairs_of(train), strict=True) if testbed.is_short(pair)]
+    original = [each for each, pair in zip(train, testbed.pairs_of(train), strict=True) if testbed.is_short(pair)]
     original = original[: given.records]
     original.sort(key=attrgetter("site"))
     trained, untrained = _replaced(original, arm) if "deidentified" in arm else (original, [])
@@ -129,7 +128,7 @@ def _replaced(records: Sequence[Record], arm: str) -> tuple[list[Record], list[s
         with search.run(rows) as found:
             new += [found.changed.get(number, row) for number, row in enumerate(rows)]
     replaced = [Record(row.where, row["prompt"], row["response"]) for row in new]
-    tokens = [[*prompt, *response] for prompt, response in pairs_of(replaced)]
+    tokens = [[*prompt, *response] for prompt, response in testbed.pairs_of(replaced)]
     labels = (without_withheld(row, tokenizer, ids, ids) for row, ids in zip(new, tokens, strict=True))
     return replaced, [{place for place, label in enumerate(own) if label < 0} for own in labels]
 
@@ -143,7 +142,7 @@ def _load(
     untrained: Sequence[set[int]],
 ) -> Testbed:
     sites = sorted({each.site for each in train})
-    splits = [pairs_of([each for each in train if each.site == site]) for site in sites]
+    splits = [testbed.pairs_of([each for each in train if each.site == site]) for site in sites]
     for held_out in (pairs_by_site(testbed.MODEL, validation, _VALIDATION), pairs_by_site(testbed.MODEL, test)):
         splits += [held_out[site] for site in sites]
     return load_splits(splits, dict.fromkeys(sites, GLOBAL_RANK), folder, untrained=untrained)

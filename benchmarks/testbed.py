@@ -13,7 +13,10 @@ import torch
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast
 
+from benchmarks.real_sources import Record
+
 MODEL = "EleutherAI/pythia-14m"
+CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TEMPLATE = "{prompt}\n"
 _PAD = 1  # in its vocabulary, and in the saved one
 _MAX_TOKENS = 60
@@ -22,11 +25,13 @@ _SEPARATOR = "\ue000"  # between the tokens of a record
 Pair = tuple[list[int], list[int]]  # the tokens of a prompt and of its response
 
 
-def tokenized(prompts: Sequence[str], responses: Sequence[str], name: str = MODEL) -> list[Pair]:
+def pairs_of(records: Sequence[Record], name: str = MODEL) -> list[Pair]:
     """Return the records in the tokens of the original model."""
+    if not records:
+        return []
     tokenizer = _original(name)
-    of_prompts = tokenizer([TEMPLATE.format(prompt=prompt) for prompt in prompts])["input_ids"]
-    return list(zip(of_prompts, tokenizer(list(responses))["input_ids"], strict=True))
+    prompts = tokenizer([TEMPLATE.format(prompt=each.prompt) for each in records])["input_ids"]
+    return list(zip(prompts, tokenizer([each.response for each in records])["input_ids"], strict=True))
 
 
 def is_short(pair: Pair) -> bool:

@@ -88,25 +88,18 @@ def _settings(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -
     return default_settings(global_rank, TASK, masked="secure" in words)
 
 
-def trained_alone(
-    bed: Testbed, site: SimulatedClient, rate: float, *, steps: int, core_rank: int = 0, checkpoints: int = 1
-) -> list[SiteAdapter]:
-    """Train one site from the base model: plain LoRA with AdamW or, with a `core_rank`, the default's task.
-
-    Returns so many evenly spaced checkpoints, of which the last is the run's end.
-    """
-    plan = manifest_of(bed, "default", (), core_rank or site.rank).plan(1, "")
-    stage = single_run(replace(plan, seed=0), rate, steps)
-    start = untrained(bed.work.spec, rank=site.rank, global_rank=core_rank or site.rank)
-    task = SimulatedSite(bed.work, site).task_for(start, stage if core_rank else local_only(stage))
-    earlier = tuple(steps * number // checkpoints for number in range(1, checkpoints))
-    update = bed.work.train(replace(task, checkpoint_steps=earlier))
-    return [interpolated(start, each, 1.0) for each in (*update.checkpoints, update.adapter)]
+def trained_alone(bed: Testbed, site: SimulatedClient, rate: float, passes: int) -> SiteAdapter:
+    """Train one site from the base model, as plain LoRA with AdamW."""
+    plan = manifest_of(bed, "default", (), site.rank).plan(1, "")
+    stage = single_run(replace(plan, seed=0), rate, passes * ceil(site.num_examples / RECIPE_5.batch_size))
+    start = untrained(bed.work.spec, rank=site.rank, global_rank=site.rank)
+    update = bed.work.train(SimulatedSite(bed.work, site).task_for(start, local_only(stage)))
+    return interpolated(start, update.adapter, 1.0)
 
 
 def pairs_by_site(model: str, records: Sequence[Record], count: int | None = None) -> dict[str, list[testbed.Pair]]:
     """Return the tokens of the first `count` short records, or of all, by site."""
-    pairs = testbed.tokenized([each.prompt for each in records], [each.response for each in records], model)
+    pairs = testbed.pairs_of(records, model)
     short = [(each.site, pair) for each, pair in zip(records, pairs, strict=True) if testbed.is_short(pair)]
     if count and len(short) < count:
         raise SystemExit(f"the source has {len(short)} short records, but {count} are needed")

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks import testbed
-from benchmarks.site_model_tables import CHAT_MODEL
+from benchmarks.testbed import CHAT_MODEL
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.worker.config import DataConfig, ModelConfig

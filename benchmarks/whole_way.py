@@ -24,7 +24,7 @@ from benchmarks import help_desks
 from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
 from benchmarks.real_federation import RAFLORA, Cost, Site, run, run_federation, write_records
-from benchmarks.site_model_tables import CHAT_MODEL
+from benchmarks.testbed import CHAT_MODEL
 
 _SEED = 7
 _RANK = 16

@@ -7,7 +7,11 @@ coordinator's state machine and secure sums. An arm is one of
   default WORDS        the same with the words of testbed_runs.py, which switch a rule off, and without the local pass
   fedavg RATE PASSES   the mean of the factors at the smallest site's rank, with AdamW
   pooled RATE PASSES   all records on one machine at the global rank, with AdamW
+  alone RATE PASSES    each site with its own records at its own rank, with AdamW
   fedavg, pooled       the same with the rate and the passes that score best on validation records (tuning.py)
+  alone                the same with those of pooled training
+  constant             always a site's most frequent training answer
+  ablations            the default, and the default without each rule of `ABLATIONS` (tables.py)
 
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
@@ -25,11 +29,15 @@ from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
 from benchmarks.testbed_sites import Testbed
 from benchmarks.yardstick.arms import LAYOUTS, Figures, load_testbed, run_arm
-from benchmarks.yardstick.tables import EQUAL, mean_right, rows_in, score_table, time_table
+from benchmarks.yardstick.tables import ABLATIONS, EQUAL, RECORDS, TABLES, mean_right, rows_in
 from benchmarks.yardstick.tasks import FACTS, TASKS, TUNING_SEED, draw
-from benchmarks.yardstick.tuning import STARTS, tune
+from benchmarks.yardstick.tuning import START_RATES, TUNED_AS, Tuned, tune
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.trainer.quiet import silence_libraries
+
+_START_PASSES = 6
+_START_PASSES_OF_FACTS = 24  # their files are small, and the first passes teach none
+_OF_EQUAL_RANKS = ("pooled", "alone", "constant")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -38,40 +46,45 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("data", type=Path, help="the folder of the prepared datasets")
     parser.add_argument("--tasks", nargs="*", choices=TASKS, default=TASKS)
     parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=list(LAYOUTS))
-    parser.add_argument("--records", type=int, default=600, help="of all sites together")
+    parser.add_argument("--model", choices=(testbed.MODEL, testbed.CHAT_MODEL), default=testbed.MODEL)
+    parser.add_argument("--records", type=int, default=RECORDS, help="of all sites together")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
-    parser.add_argument("--arms", nargs="+", default=["default", *STARTS])
+    parser.add_argument("--arms", nargs="+", default=["default", *TUNED_AS, "constant"])
     parser.add_argument("--results", type=Path, default=Path("runs/yardstick.jsonl"))
     given = parser.parse_args(arguments)
     silence_libraries()
     set_up_logs("text", "error")
     for seed, task, layout in product(given.seeds, given.tasks, given.layouts):
-        # Pooled training is the same in every layout.
-        arms = [arm for arm in given.arms if arm != "pooled" or layout == EQUAL]
-        arms = [_tuned(given, task, layout, arm) if arm in STARTS else arm for arm in arms]
+        names = (name for name in given.arms if layout == EQUAL or name.split()[0] not in _OF_EQUAL_RANKS)
+        arms = [arm for name in names for arm in _arms_named(given, task, layout, name)]
         with _runner(given, task, layout, seed) as run:
             for arm in arms:
                 run(arm)
-    rows = [row for row in rows_in(given.results) if row["records"] == given.records]
-    for heading, *table in (score_table(rows), time_table(rows)):
+    rows = rows_in(given.results, given.model, given.records)
+    for heading, *table in (build(rows) for build in TABLES):
         print_table(heading, table)
 
 
-def _tuned(given: argparse.Namespace, task: str, layout: str, kind: str) -> str:
+def _arms_named(given: argparse.Namespace, task: str, layout: str, name: str) -> list[str]:
+    if name == "ablations":
+        return list(ABLATIONS.values())
+    if (kind := TUNED_AS.get(name)) is None:
+        return [name]
+    start = Tuned(START_RATES[kind], _START_PASSES_OF_FACTS if task == FACTS else _START_PASSES)
     with _runner(given, task, layout, TUNING_SEED) as run:
-        return tune(STARTS[kind], lambda each: mean_right(run(each.arm(kind)))).arm(kind)
+        return [tune(start, lambda each: mean_right(run(each.arm(kind)))).arm(name)]
 
 
 @contextmanager
 def _runner(given: argparse.Namespace, task: str, layout: str, seed: int) -> Iterator[Callable[[str], Figures]]:
     """Yield the function that returns an arm's row. The model is loaded only if one is missing."""
-    setting = {"task": task, "model": testbed.MODEL, "records": given.records, "layout": layout, "seed": seed}
+    setting = {"task": task, "model": given.model, "records": given.records, "layout": layout, "seed": seed}
     with TemporaryDirectory() as folder:
 
         @cache
         def bed() -> Testbed:
             drawn = draw(task, given.data, num_records=given.records, num_sites=LAYOUTS[layout].num_sites, seed=seed)
-            return load_testbed(drawn, LAYOUTS[layout], Path(folder), holds_out=task != FACTS)
+            return load_testbed(drawn, LAYOUTS[layout], Path(folder), given.model, holds_out=task != FACTS)
 
         def run(arm: str) -> Figures:
             rows = run_missing_arms(given.results, setting, [arm], lambda _: run_arm(bed(), seed, arm))

@@ -1,4 +1,4 @@
-"""One simulated run of the yardstick: the default, FedAvg or pooled training."""
+"""One simulated run of the yardstick: the default or a baseline."""
 
 import time
 from collections.abc import Mapping, Sequence
@@ -13,7 +13,6 @@ from benchmarks import testbed
 from benchmarks.testbed_runs import HOLDOUT, federate, trained_alone
 from benchmarks.testbed_sites import GLOBAL_RANK, Testbed, load_splits
 from benchmarks.yardstick.tasks import Draw
-from raflora.common.recipe.chat import RECIPE_5
 from raflora.common.telemetry.metric_names import WHOLE_ANSWERS
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import EvaluationSet
@@ -41,16 +40,13 @@ LAYOUTS: Mapping[str, Layout] = {
 }
 
 
-def load_testbed(drawn: Draw, layout: Layout, folder: Path, *, holds_out: bool) -> Testbed:
+def load_testbed(drawn: Draw, layout: Layout, folder: Path, model: str, *, holds_out: bool) -> Testbed:
     """Load the model and the records. A site holds out a tenth, as a worker does of a task."""
     cuts = {name: ceil(HOLDOUT * len(records)) if holds_out else 0 for name, records in drawn.held.items()}
     train = [records[cuts[name] :] for name, records in drawn.held.items()]
     held_out = [records[: cuts[name]] for name, records in drawn.held.items()]
-    splits = [
-        testbed.tokenized([each.prompt for each in records], [each.response for each in records]) if records else []
-        for records in (*train, *held_out, *drawn.scored.values())
-    ]
-    return load_splits(splits, dict(zip(drawn.held, cycle(layout.ranks))), folder)
+    splits = [testbed.pairs_of(records, model) for records in (*train, *held_out, *drawn.scored.values())]
+    return load_splits(splits, dict(zip(drawn.held, cycle(layout.ranks))), folder, model)
 
 
 def run_arm(bed: Testbed, seed: int, arm: str) -> Figures:
@@ -66,12 +62,20 @@ def run_arm(bed: Testbed, seed: int, arm: str) -> Figures:
             finished = federate(bed, "fedavg", [rate, f"rounds.passes={passes}", f"rounds.seed={seed}"], GLOBAL_RANK)
             model = SiteAdapter(finished.checkpoint.adapter, {})
         case ["pooled", rate, passes]:
-            everyone = replace(pooled_client(bed.sites), rank=GLOBAL_RANK)
-            steps = int(passes) * ceil(everyone.num_examples / RECIPE_5.batch_size)
-            (model,) = trained_alone(bed, everyone, float(rate), steps=steps)
+            model = trained_alone(bed, replace(pooled_client(bed.sites), rank=GLOBAL_RANK), float(rate), int(passes))
+        case ["alone", rate, passes]:
+            return _alone(bed, float(rate), int(passes))
+        case ["constant"]:
+            return {"right": {site.client_id: round(bed.constant_share(site), 3) for site in bed.sites}}
         case _:
             raise SystemExit(f"{arm!r} is no arm; see --help")
     return {"seconds": round(time.process_time() - started, 1), **_scores(bed, model)}
+
+
+def _alone(bed: Testbed, rate: float, passes: int) -> Figures:
+    """`sites` has the right answers of each site's model, and `right` their mean."""
+    sites = {site.client_id: _scores(bed, trained_alone(bed, site, rate, passes))["right"] for site in bed.sites}
+    return {"right": {name: round(fmean(own[name] for own in sites.values()), 3) for name in sites}, "sites": sites}
 
 
 def _default(bed: Testbed, words: Sequence[str]) -> Figures:

@@ -4,13 +4,13 @@ import sys
 from pathlib import Path
 from statistics import fmean
 
-from benchmarks.yardstick.tables import PUBLISHED, RUNS, compared_tasks, mean_right, reported, rows_in
+from benchmarks.yardstick.tables import RUNS, compared_tasks, mean_right, reported, rows_in
 from raflora.simulation.report.plotting import FAINT, INK, Plot, new_figure, styles_for, write_png
 
 
 def main(file: str) -> None:
     """Draw the means as bars, and the range of several seeds as a line."""
-    rows = rows_in(PUBLISHED)
+    rows = rows_in()
     tasks = compared_tasks(rows)
     drawing, axes = new_figure(9.0, 2.4, 1, len(tasks), shares_axes=False)
     colour = styles_for(["default"], ())["default"].colour

@@ -6,26 +6,47 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from benchmarks.testbed import MODEL
 from benchmarks.yardstick.tasks import TASKS, TUNING_SEED
+from benchmarks.yardstick.tuning import TUNED_AS
 
 type Row = dict[str, Any]
 
 PUBLISHED = Path(__file__).resolve().parents[2] / "docs/results/yardstick.jsonl"
+RECORDS = 600
 EQUAL = "3-equal"
+UNEQUAL = "6-unequal"
 # By title, the kind of arm and its layout.
 RUNS = {
+    "Always the same answer": ("constant", EQUAL),
+    "Each of 3 sites alone": ("alone", EQUAL),
     "Pooled, tuned": ("pooled", EQUAL),
     "FedAvg, tuned, 3 sites of rank 32": ("fedavg", EQUAL),
     "raFLoRA, 3 sites of rank 32": ("default", EQUAL),
-    "raFLoRA, 4 sites of rank 16 and 2 of rank 4": ("default", "6-unequal"),
+    "raFLoRA, 4 sites of rank 16 and 2 of rank 4": ("default", UNEQUAL),
     "raFLoRA, 3 sites held to rank 4": ("default", "3-unequal"),
+}
+# By the rule that it lacks, an arm. They are compared on validation records, where the ranks differ.
+ABLATIONS = {
+    "None": "default",
+    "Step weights": "default aggregation.step_weights='unset'",
+    "Three rounds per pass": "default training.epoch_parts=1",
+    "Added passes": "default rounds.max_passes='unset'",
+    "The cooldown": "default training.final_fraction=1",
+    "Longer steps at a low rank": "default max_rank_factor=1",
+    "A lower rate in a long run": "default full_rate_rounds=1000",
+    "Small sites skip rounds": "default rounds.skip_small_sites=false",
+    "Server momentum": "default aggregation.momentum=0",
+    "Shrinkage": "default aggregation.shrinkage='unset'",
+    "Clipping": "default aggregation.max_change='unset'",
 }
 _MISSING = "not run"
 
 
-def rows_in(results: Path) -> list[Row]:
-    """Read a results file."""
-    return [json.loads(line) for line in results.read_text().splitlines()]
+def rows_in(results: Path = PUBLISHED, model: str = MODEL, records: int = RECORDS) -> list[Row]:
+    """Read the rows of one model and number of records."""
+    rows = map(json.loads, results.read_text().splitlines())
+    return [row for row in rows if (row["model"], row["records"]) == (model, records)]
 
 
 def mean_right(row: Row) -> float:
@@ -36,9 +57,9 @@ def mean_right(row: Row) -> float:
 def reported(rows: Iterable[Row], task: str, kind: str, layout: str) -> list[Row]:
     """Return one run per seed: of the unchanged default, or of the baseline that was best on validation records."""
     own = [row for row in rows if (row["task"], row["layout"]) == (task, layout)]
-    tried = [row for row in own if row["seed"] == TUNING_SEED and row["arm"].split()[0] == kind != "default"]
-    arm = max(tried, key=mean_right)["arm"] if tried else kind
-    return [row for row in own if row["arm"] == arm and row["seed"] < TUNING_SEED]
+    tried = [row for row in own if row["seed"] == TUNING_SEED and row["arm"].split()[0] == TUNED_AS.get(kind)]
+    settings = max(tried, key=mean_right)["arm"].split()[1:] if tried else []
+    return [row for row in own if row["arm"].split() == [kind, *settings] and row["seed"] < TUNING_SEED]
 
 
 def compared_tasks(rows: Sequence[Row]) -> list[str]:
@@ -52,6 +73,36 @@ def score_table(rows: Sequence[Row]) -> list[list[str]]:
     for title, (kind, layout) in RUNS.items():
         table.append([title, *(_percent(map(mean_right, reported(rows, task, kind, layout))) for task in TASKS)])
     return table
+
+
+def site_table(rows: Sequence[Row]) -> list[list[str]]:
+    """Return the right answers of the three equal sites' own models, on their own topics and on the others'."""
+    table = [["A site's model, in %", *TASKS]]
+    for topics, is_own in (("Own topics", True), ("The others' topics", False)):
+        for how, kind in (("alone", "alone"), ("with raFLoRA", "default")):
+            runs = (reported(rows, task, kind, EQUAL) for task in TASKS)
+            cells = (_percent(_right_at_sites(row, is_own=is_own) for row in seeds) for seeds in runs)
+            table.append([f"{topics}, {how}", *cells])
+    return table
+
+
+def _right_at_sites(row: Row, *, is_own: bool) -> float:
+    scores = ((site, *each) for site, right in row["sites"].items() for each in right.items())
+    return fmean(share for site, owner, share in scores if (site == owner) == is_own)
+
+
+def ablation_table(rows: Sequence[Row]) -> list[list[str]]:
+    """Return the right validation answers, the loss and the passes of six unequal sites."""
+    runs = {(row["arm"], row["task"]): row for row in rows if (row["seed"], row["layout"]) == (TUNING_SEED, UNEQUAL)}
+    tasks = [task for task in TASKS if ("default", task) in runs]
+    table = [["Rule switched off", *tasks]]
+    for rule, arm in ABLATIONS.items():
+        table.append([rule, *(_outcome(runs[arm, task]) if (arm, task) in runs else _MISSING for task in tasks)])
+    return table
+
+
+def _outcome(row: Row) -> str:
+    return f"{100 * mean_right(row):.0f} %, loss {row['loss']:.2f}, {row['passes']:.0f} passes"
 
 
 def time_table(rows: Sequence[Row]) -> list[list[str]]:
@@ -82,3 +133,6 @@ def _percent(shares: Iterable[float]) -> str:
     percents = [100 * share for share in shares]
     span = f" ({min(percents):.0f} to {max(percents):.0f})" if len(percents) > 1 else ""
     return f"{fmean(percents):.0f}{span}" if percents else _MISSING
+
+
+TABLES = (score_table, site_table, time_table, ablation_table)

@@ -91,7 +91,7 @@ def _rows(folder: Path, split: str) -> list[Any]:
 
 
 def _short(records: Sequence[Record]) -> list[Record]:
-    pairs = testbed.tokenized([each.prompt for each in records], [each.response for each in records])
+    pairs = testbed.pairs_of(records)
     return [record for record, pair in zip(records, pairs, strict=True) if testbed.is_short(pair)]
 
 

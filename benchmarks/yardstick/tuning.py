@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
-_MAX_PASSES = 24
+_MAX_GROWTH = 4  # of the passes
 
 
 @dataclass(frozen=True)
@@ -18,7 +18,8 @@ class Tuned:
         return f"{kind} {self.rate:g} {self.passes}"
 
 
-STARTS: Mapping[str, Tuned] = {"pooled": Tuned(1e-3, 6), "fedavg": Tuned(2e-3, 6)}
+START_RATES: Mapping[str, float] = {"pooled": 1e-3, "fedavg": 2e-3}
+TUNED_AS: Mapping[str, str] = {"pooled": "pooled", "fedavg": "fedavg", "alone": "pooled"}
 
 
 def tune(start: Tuned, score: Callable[[Tuned], float]) -> Tuned:
@@ -26,7 +27,7 @@ def tune(start: Tuned, score: Callable[[Tuned], float]) -> Tuned:
     best = _climb(start, score, lambda each: replace(each, rate=each.rate / 2))
     if best == start:
         best = _climb(start, score, lambda each: replace(each, rate=each.rate * 2))
-    return _climb(best, score, lambda each: replace(each, passes=min(_MAX_PASSES, each.passes * 2)))
+    return _climb(best, score, lambda each: replace(each, passes=min(_MAX_GROWTH * start.passes, each.passes * 2)))
 
 
 def _climb(best: Tuned, score: Callable[[Tuned], float], step: Callable[[Tuned], Tuned]) -> Tuned:
