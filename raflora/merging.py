@@ -124,7 +124,7 @@ def merge(
         InvalidRequest: If `adapters` is empty or contains something other than an adapter, if two adapters have the
             same name, or if `rank` or a number of examples is not a positive integer.
         ConfigError: If `method` is unknown, or an option is out of range or does not apply to the method.
-        RafloraError: With the reason "failed", if an adapter is kept back for a finding that is not in `accept`.
+        RafloraError: With the reason "failed", if an adapter has a finding that is not in `accept`.
 
     Examples:
         Clinic A trained a rank-8 adapter on 1,200 examples, and clinic B a rank-4 adapter on 300:

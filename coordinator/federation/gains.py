@@ -1,4 +1,4 @@
-"""What sites report of the result: their gains, what it keeps of the base model, and whether they clear it."""
+"""What sites report of the result: their gains, what it keeps of the base model, and its leakage audit."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping

@@ -164,7 +164,7 @@ class SiteCopy:
         return Evaluate(str(trained), own.lora_rank, own.scaling, DTYPE, remainder=remainder)
 
     async def _report_clearance(self, folder: Path, round_number: int | None, *, is_whole: bool) -> None:
-        """Tell the operator what this site knows of the adapter. Only a test of the exported weights clears them."""
+        """Tell the operator what this site knows of the adapter. Only the exported weights can pass the audit."""
         if not self._terms.sends_clearance or round_number is None:
             return
         config = self._context.config

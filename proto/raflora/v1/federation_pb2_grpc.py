@@ -246,7 +246,7 @@ class FederationServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ReportClearance(self, request, context):
-        """Reports whether the site's own tests clear the federation's result for being passed on.
+        """Reports whether the federation's result passes the leakage audit at the site.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

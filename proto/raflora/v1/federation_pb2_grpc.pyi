@@ -75,7 +75,7 @@ class FederationServiceStub:
     ReportRetention: _grpc.UnaryUnaryMultiCallable[_federation_pb2.ReportRetentionRequest, _federation_pb2.ReportRetentionResponse]
     """Reports what a chat model's global adapter keeps of its base model, if the site policy allows that."""
     ReportClearance: _grpc.UnaryUnaryMultiCallable[_federation_pb2.ReportClearanceRequest, _federation_pb2.ReportClearanceResponse]
-    """Reports whether the site's own tests clear the federation's result for being passed on."""
+    """Reports whether the federation's result passes the leakage audit at the site."""
     Leave: _grpc.UnaryUnaryMultiCallable[_federation_pb2.LeaveRequest, _federation_pb2.LeaveResponse]
     """Leaves the federation. The client may join again later."""
 
@@ -121,7 +121,7 @@ class FederationServiceAsyncStub(FederationServiceStub):
     ReportRetention: _aio.UnaryUnaryMultiCallable[_federation_pb2.ReportRetentionRequest, _federation_pb2.ReportRetentionResponse]  # type: ignore[assignment]
     """Reports what a chat model's global adapter keeps of its base model, if the site policy allows that."""
     ReportClearance: _aio.UnaryUnaryMultiCallable[_federation_pb2.ReportClearanceRequest, _federation_pb2.ReportClearanceResponse]  # type: ignore[assignment]
-    """Reports whether the site's own tests clear the federation's result for being passed on."""
+    """Reports whether the federation's result passes the leakage audit at the site."""
     Leave: _aio.UnaryUnaryMultiCallable[_federation_pb2.LeaveRequest, _federation_pb2.LeaveResponse]  # type: ignore[assignment]
     """Leaves the federation. The client may join again later."""
 
@@ -266,7 +266,7 @@ class FederationServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _federation_pb2.ReportClearanceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_federation_pb2.ReportClearanceResponse, _abc.Awaitable[_federation_pb2.ReportClearanceResponse]]:
-        """Reports whether the site's own tests clear the federation's result for being passed on."""
+        """Reports whether the federation's result passes the leakage audit at the site."""
 
     @_abc_1.abstractmethod
     def Leave(
