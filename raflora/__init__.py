@@ -1,7 +1,9 @@
 """Federated LoRA fine-tuning across sites with heterogeneous GPUs.
 
-The names in `__all__` are the public API (docs/how-to/python.md). Everything else is internal and may change.
-In a checkout, the subpackages are symlinks to the top-level folders of the repository; a wheel contains the files.
+The names in `__all__` are the public API (docs/how-to/python.md). Everything else is internal and may change. In a
+checkout, the subpackages are symlinks to the top-level folders of the repository; a wheel contains the files. At the
+top level, `worker` or `common` would collide with a user's modules. Mapping the names only in the build fails in
+Hatchling's editable mode, and hides them from type checkers with setuptools.
 """
 
 TYPE_CHECKING = False  # importing typing would slow down the start of every command

@@ -2,6 +2,9 @@
 
 A token holds the coordinator's address, the CA certificate, and a certificate and key that can only be used to
 request the worker's first certificate. Anyone who has the token can join as that site, so treat it as a password.
+
+A token is a certificate because gRPC requires one from every caller of a port or from none, and because bearer tokens
+leak into logs.
 """
 
 import base64

@@ -2,6 +2,9 @@
 
 The federation's only label is NAME=LOW..HIGH. Its adapter predicts in standard units, in which the range is -2 to 2, so
 training and the wire's precision do not depend on the target's scale. An export predicts in the target's own units.
+
+The range is declared, because measuring it would take statistics that a site with a privacy budget never sends. It is a
+label, since labels already reach the manifest, the handshake and every export.
 """
 
 import math

@@ -10,4 +10,8 @@ mask and sum its segment, and a segment is unmasked only if enough organizations
 docs/reference/protocol.md for the full exchange.
 
 This package contains only pure functions and values. Callers must durably record anything that must not be reused.
+
+Only sums with shared noise have a consistency round: it costs a further exchange, and a site's own noise does not
+depend on it. A site that requires it adds its whole noise to any other sum, so a coordinator gains nothing by skipping
+it.
 """

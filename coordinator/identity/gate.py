@@ -1,6 +1,8 @@
 """Admission of calls: turns a certificate that TLS has accepted into an authorized caller, or raises a typed error.
 
 Access is by role. A method that is not in the table is denied to all roles.
+
+Every call is checked against the registry of keys, so revocation needs no revocation list.
 """
 
 from collections.abc import Callable, Mapping

@@ -1,8 +1,9 @@
 """The head file, which records the journal's last acknowledged entry so that a truncated journal is detected.
 
 SQLite treats a damaged frame in its write-ahead log as the end of the log, so one flipped byte would silently drop all
-later commits (docs/decisions/0012). The head file is stored next to the database. Its two slots are written
-alternately, so a torn write leaves the other slot intact. It is never ahead of the journal and holds no entry content.
+later commits. Its rollback journal is slower, and can be corrupted too. The head file is stored next to the database.
+Its two slots are written alternately, so a torn write leaves the other slot intact. It is never ahead of the journal
+and holds no entry content.
 """
 
 import os

@@ -2,6 +2,9 @@
 
 A record with several answers counts once, with their mean score. So its length adds nothing to its weight or to the
 sensitivity of a sum.
+
+Answers are scored once, because generation is slow. Both adapters answer the same sample, so a private federation pays
+for one sum.
 """
 
 from collections.abc import Sequence

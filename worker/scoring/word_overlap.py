@@ -1,4 +1,7 @@
-"""ROUGE-L in any script. Mathematical symbols count as words, because "< 5" and "> 5" differ in nothing else."""
+"""ROUGE-L in any script. Mathematical symbols count as words, because "< 5" and "> 5" differ in nothing else.
+
+It is tested against `rouge-score`, which is too slow for the search for a constant answer.
+"""
 
 import re
 import unicodedata

@@ -7,6 +7,8 @@ and a flat spectrum a few more. The last half pass may multiply only the triplet
 
 Two converged bases may both miss the same directions. Random probe columns search for these, initially together with
 the second and third blocks. T and all small matrices are float64. This module knows nothing about clients or files.
+
+SciPy and PROPACK are slower, a randomized SVD without iteration is less accurate, and the coordinator has no torch.
 """
 
 from dataclasses import dataclass

@@ -6,6 +6,8 @@ The worker's API: join a federation, wait for tasks, transfer adapters and submi
 Every call is unary or a one-way stream, is opened by the worker, and is safe to retry. Tensors are sent as chunks of
 safetensors bytes, never as protobuf messages. Errors carry a stable reason in the trailing metadata key
 "raflora-reason" (docs/reference/protocol.md).
+
+Tasks arrive through a long poll, because proxies and idle timeouts break a bidirectional stream during training.
 """
 
 from collections import abc as _abc

@@ -3,6 +3,8 @@
 No seed, row number, label or other record enters the hash, so the split is the same in every export and federation.
 What the site has used before overrides the hash, so that a record stays on its side even if its ID changes.
 A small site without a privacy budget adds to its test split once, before it first trains.
+
+The fraction is met only on average: every appended record would move an exact threshold, and other records with it.
 """
 
 import math

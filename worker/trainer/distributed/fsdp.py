@@ -3,6 +3,8 @@
 A layer is gathered for its forward pass and again for its backward pass, and released afterward (PyTorch's FSDP2;
 DeepSpeed ZeRO-3 is in zero3.py). The LoRA factors and other trainable parameters are replicated in every process, so
 the code that reads, writes and sums them is unaware of sharding. This module neither trains nor modifies weights.
+
+Quantized weights are not sharded: 8-bit ones would lose their scales, and 4-bit ones would first be loaded in full.
 """
 
 from collections.abc import Sequence

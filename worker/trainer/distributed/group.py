@@ -2,7 +2,9 @@
 
 The processes rendezvous in torch's store. Before any operation that could block on a missing process, they exchange
 their status in one small collective: whether any of them was stopped, ran out of memory or failed. Nothing is pickled,
-and the libraries are not told about the group: to transformers, each process looks standalone (docs/decisions/0015).
+and the libraries are not told about the group: to transformers, each process looks standalone. In a group, they would
+average over the padding of short batches, and an error in one process would leave the others waiting. That rules out
+DDP and Megatron.
 """
 
 import ctypes

@@ -2,8 +2,8 @@
 
 Only DeepSpeedZeRoOffload is used: the optimizer-independent part of stage 3 that partitions, offloads and gathers
 weights. It is configured from the site's DeepSpeed file. DeepSpeed's engine, launcher and optimizers are not used, so
-the libraries still see a single process (docs/decisions/0015). DeepSpeed keeps the model in global variables and
-replaces torch's linear function, so a trainer process loads only one model in its lifetime.
+the libraries still see a single process, and gradients are summed as in group_training.py. DeepSpeed keeps the model in
+global variables and replaces torch's linear function, so a trainer process loads only one model in its lifetime.
 """
 
 from collections.abc import Callable, Collection, Iterator

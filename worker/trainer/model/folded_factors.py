@@ -3,8 +3,9 @@
     s B A + U M V  =  [s B, U] [A; M V]  =  [s B, U M] [A; V]        with M = the remainder's strengths + K
 
 With short texts, a GPU waits for each operator to be launched. The pair takes the six products of plain LoRA, and all
-layers of one shape are folded together, once per step. M joins the narrower side, whose whole gradient is needed.
-That side and its gradient take memory, so a model that saves memory computes as core_with_slice.py says.
+layers of one shape are folded together, once per step. M joins the narrower side, whose whole gradient is needed. That
+side and its gradient take 0.4 GB for an 8B model at a global rank of 128, so a model that saves memory computes as
+core_with_slice.py says.
 """
 
 from collections import defaultdict

@@ -2,6 +2,9 @@
 
 A layer asks for its weight at each use, forward or backward, and the autograd graph never refers to the copy. No order
 of calls can therefore compute with another block's weights. See docs/decisions/0052-offloading.md.
+
+bitsandbytes' backward pass holds the tensor that its forward pass read. Freeing that weight would free nothing, and
+reusing its buffer would silently give wrong gradients.
 """
 
 from collections import defaultdict
