@@ -144,7 +144,20 @@ def add_counts(parts: Sequence[ClassCounts]) -> ClassCounts:
 
 
 def encode_counts(counts: ClassCounts) -> bytes:
-    """Encode counts as a sequence of unsigned LEB128 numbers (docs/reference/protocol.md)."""
+    """Encode counts as a sequence of unsigned LEB128 numbers, in this order.
+
+    - The format (1), the number of classes K, what is counted (0: records, 1: entities, 2: the labels of label sets,
+      which are encoded like entities), whether small counts were hidden, and the number of scored records or words.
+    - For each of 15 confidence bins, the sum of the confidences minus the correct predictions, in millionths, as
+      `2 * abs(value) + (value < 0)`.
+    - The number of cells that are not 0, and for each the number of places skipped and its count minus 1. A cell's
+      place is `true * (K + 1) + predicted`, and K stands for no entity.
+    - If any record was scored, for each class: for entities, the number of words wrongly given this type; then the
+      histogram of the class's own records and that of the others.
+
+    A histogram is its number of bins, and for each its lowest score minus that of the previous bin, its count minus 1
+    and, if the count exceeds 1, its width. A score is `round((log_odds + 750) * 2^20)`, with log-odds from -750 to 40.
+    """
     content = bytearray()
     for number in _numbers_of(counts):
         rest = number

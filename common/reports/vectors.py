@@ -1,6 +1,22 @@
 """Metrics, class counts and the data summary as vectors of a fixed length that add up, for a secure sum.
 
-docs/reference/protocol.md lists the layouts. Each `*_from` function inverts its encoder on a sum of vectors.
+The functions here define those layouts, and each `*_from` function inverts its encoder on a sum of vectors. The other
+parts of an evaluation's sum are declared in quantities.py, and hold these values:
+
+    calibration      the number of labels, then their summed loss at the temperatures 2^(k/4) for k from -12 to 12
+    loss_spread      the number of records, and the sum of their squared deviations from the site's loss
+    fact_counts      the numbers of facts and of known ones, with a group's tag; absent if there are no facts
+    question_counts  the numbers of the site's questions and of right replies, likewise
+    unlearned_sites  1 if the adapter knows less than 80 % of the site's facts, and otherwise 0, also without facts
+    answer_scores    PLACES in answer_scores.py, in a round of their own and with a group's tag; ROUGE-L's baseline is
+                     halved, and a private federation sets the squares and the JSON values to 0
+    chrf_scores      CHRF_PLACES, beside them
+    leakage          for each of the two attacks, the training and then the test split's counts in 27 bins; then four
+                     verbatim counts for each split. It is the only part of a leakage test, whose attempt is above
+                     one million.
+
+A site without test records sends no metrics, and `num_examples` 0. The class totals of the data summary are absent if
+the federation exchanges head statistics.
 """
 
 from collections.abc import Mapping, Sequence
