@@ -104,8 +104,8 @@ _FOLDERS = (Path(__file__).parent / "examples", Path(__file__).resolve().parents
 def docs(page: str = "", /, *words: str) -> None:
     """Show or search the documentation.
 
-    Without arguments, list the pages. PAGE is a page, a command or a topic such as `secure aggregation`. Other words
-    find the sections that contain all of them, first in PAGE. Output that is not a terminal stays Markdown.
+    Without arguments, list the pages. PAGE can also be a topic such as `secure aggregation`. Other words find the
+    sections that contain all of them, first in PAGE. Output that is not a terminal stays Markdown.
 
     Args:
         page: A page, a command, or the first word of a topic or search.

@@ -11,57 +11,54 @@ Example:
     ...     print(error.reason)
     config_invalid
 
-The hierarchy, with the reason of each class:
+The hierarchy, with the reason of each class. `raflora docs protocol errors` says what each reason means.
 
     RafloraError
-      ConfigError             config_invalid         a settings file, environment variable or --set is invalid
-      InvalidRequest          invalid_request        a field is missing, out of range or malformed
-        ProtocolTooOld        protocol_unsupported   the two sides have no protocol version in common
-        AdapterMismatch       adapter_mismatch       tensor names, shapes or dtype differ from the manifest
-          NotFinite           not_finite             a tensor contains NaN or infinity
-          OutOfBounds         out_of_bounds          a value is too large to come from training
-          WrongSize           wrong_size             an upload does not have the size that its rank implies
-          NormTooLarge        norm_too_large         a rank partition's norm exceeds the operator's limit
-          InspectionFailed    inspection_failed      the process that inspected an upload died
-        TooManyExamples       too_many_examples      num_examples exceeds the operator's limit for this site
-        WrongRank             wrong_rank             the client was not granted this rank
-      BaseModelMismatch       base_model_mismatch    the base model differs from the federation's
-      SpecMismatch            spec_mismatch          the modules or shapes differ from the manifest's
-      UnknownClient           unknown_client         the client never joined or has left
-      Evicted                 evicted                an operator evicted the client
-      NotAuthenticated        not_authenticated      the caller presented no certificate that identifies it
-      NotAllowed              not_allowed            the caller may not make this call, or not for this client
-      Revoked                 revoked                the operator revoked the caller's identity
-      BadJoinToken            bad_join_token         the join token is used up, expired or unknown
-      IdentityConflict        identity_conflict      another worker already has this name
-      UnknownTask             unknown_task           the open round has no such task or lease
-        LeaseSuperseded       lease_superseded       a newer lease replaced this one, or its round is over
-      StaleSlice              stale_slice            the update was not trained from the assigned slice
-      StaleRound              stale_round            the request names a round other than the open one
-      UpdateConflict          update_conflict        the task already has a different update
-      UnknownBlob             unknown_blob           the blob was never uploaded or has been deleted
-      WrongOffset             wrong_offset           a transfer resumes at the wrong offset
-      CorruptTransfer         corrupt_transfer       the received bytes differ from the announced ones
-      UploadTakenOver         upload_taken_over      a newer stream of this client has resumed the upload
-      TooBusy                 too_busy               a limit was reached; try again later
-        QuotaExceeded         quota_exceeded         the organization has used up its quota for now
-        StoreAway             store_away             the object store is unreachable, full or refuses access
-      NothingPublished        nothing_published      no adapter has been published yet
-        NoBestAdapter         no_best_adapter        there is no best adapter because no evaluation counts yet
-      Unavailable             unavailable            the peer cannot be reached
-        OnStandby             on_standby             this coordinator is a standby
-        DatabaseAway          database_away          the journal's database does not respond
-        NotUnderstood         not_understood         the TLS or HTTP/2 handshake failed
-        ProxyFailed           proxy_failed           a proxy or TLS inspection prevents the connection
-      CorruptStore            corrupt_store          a journal row or blob has changed since it was written
-      StorageFailed           storage_failed         the disk failed to persist a write
-      JournalConflict         journal_conflict       another coordinator wrote to the same journal
-        NotLeader             not_first              this coordinator is no longer the leader
-      StateInUse              state_in_use           another coordinator holds the same state folder
-      Refused                 refused                the peer rejected a call without a known reason
-
-Each class also has a `code`, the name of a gRPC status code. A server interceptor turns the code and the reason
-into a gRPC status, and the client turns the status back into the exception.
+      ConfigError             config_invalid
+      InvalidRequest          invalid_request
+        ProtocolTooOld        protocol_unsupported
+        AdapterMismatch       adapter_mismatch
+          NotFinite           not_finite
+          OutOfBounds         out_of_bounds
+          WrongSize           wrong_size
+          NormTooLarge        norm_too_large
+          InspectionFailed    inspection_failed
+        TooManyExamples       too_many_examples
+        WrongRank             wrong_rank
+      BaseModelMismatch       base_model_mismatch
+      SpecMismatch            spec_mismatch
+      UnknownClient           unknown_client
+      Evicted                 evicted
+      NotAuthenticated        not_authenticated
+      NotAllowed              not_allowed
+      Revoked                 revoked
+      BadJoinToken            bad_join_token
+      IdentityConflict        identity_conflict
+      UnknownTask             unknown_task
+        LeaseSuperseded       lease_superseded
+      StaleSlice              stale_slice
+      StaleRound              stale_round
+      UpdateConflict          update_conflict
+      UnknownBlob             unknown_blob
+      WrongOffset             wrong_offset
+      CorruptTransfer         corrupt_transfer
+      UploadTakenOver         upload_taken_over
+      TooBusy                 too_busy
+        QuotaExceeded         quota_exceeded
+        StoreAway             store_away
+      NothingPublished        nothing_published
+        NoBestAdapter         no_best_adapter
+      Unavailable             unavailable
+        OnStandby             on_standby
+        DatabaseAway          database_away
+        NotUnderstood         not_understood
+        ProxyFailed           proxy_failed
+      CorruptStore            corrupt_store
+      StorageFailed           storage_failed
+      JournalConflict         journal_conflict
+        NotLeader             not_first
+      StateInUse              state_in_use
+      Refused                 refused
 """
 
 from typing import ClassVar
@@ -77,6 +74,7 @@ class RafloraError(Exception):
         reason: A stable identifier of the kind of error.
     """
 
+    # A server interceptor turns these two into a gRPC status, and the client turns that back into the exception.
     code: ClassVar[str] = "INTERNAL"
     reason: ClassVar[str] = "internal"
 

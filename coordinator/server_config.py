@@ -17,9 +17,9 @@ class TlsConfig(Section):
     """TLS with certificates from your own certificate authority (CA). All files are in PEM format."""
 
     certificate_file: Path
-    """Path to the coordinator's TLS certificate."""
+    """The coordinator's TLS certificate."""
     key_file: Path
-    """Path to the private key of the coordinator's TLS certificate."""
+    """The private key of `certificate_file`."""
     ca_file: Path | None = None
     """Path to the CA certificate for mutual TLS: every client must present a certificate issued by this CA. Unset:
     clients are not authenticated."""
@@ -51,7 +51,7 @@ class ServerConfig(Section):
     """Mutual TLS with your own certificate authority. If neither `tls` nor `identity` is set, the coordinator serves a
     loopback address without TLS."""
     reflection: bool = True
-    """Enable gRPC server reflection, so that generic gRPC clients can list and describe the services."""
+    """Enable gRPC server reflection, for generic clients such as grpcurl."""
     max_uploads: int = Field(default=64, ge=1, le=10_000)
     """Maximum number of concurrent uploads from all clients together. Further uploads are asked to retry later."""
 
@@ -63,12 +63,11 @@ class OrganisationLimits(Section):
     """Name of the organization; `*` and `?` are wildcards. Without certificates, each client is its own
     organization."""
     max_examples: int | None = Field(default=None, ge=1)
-    """Maximum number of examples that a client of this organization may report. Unset: `limits.max_examples`
-    applies."""
+    """As in `[limits]`, for this organization."""
     max_uploads: int | None = Field(default=None, ge=1)
-    """Maximum number of concurrent uploads from this organization. Unset: `limits.max_uploads` applies."""
+    """As in `[limits]`, for this organization."""
     upload_bytes_per_day: int | None = Field(default=None, ge=1)
-    """Daily upload quota of this organization, in bytes. Unset: `limits.upload_bytes_per_day` applies."""
+    """As in `[limits]`, for this organization."""
 
 
 class LimitsConfig(Section):
@@ -78,20 +77,19 @@ class LimitsConfig(Section):
     max_examples: int | None = Field(default=None, ge=1)
     """Maximum number of examples (`num_examples`) that a client may report, which bounds the aggregation weight of its
     update. A client that reports more is rejected. With `aggregation.step_weights = "balanced"`, more examples give no
-    more weight, and this bounds only the steps that clipping allows for. Unset: no limit."""
+    more weight, and this bounds only the steps that clipping allows for."""
     max_partition_norm: float | None = Field(default=None, gt=0)
-    """Maximum Frobenius norm of an update within one rank partition, over all layers. Larger updates are rejected.
-    Unset: no limit."""
+    """Maximum Frobenius norm of an update within one rank partition, over all layers. Larger updates are rejected."""
     max_uploads: int = Field(default=4, ge=1)
     """Maximum number of concurrent uploads per organization."""
     upload_bytes_per_day: int | None = Field(default=None, ge=1)
     """Upload quota per organization: the bytes of updates that it may announce within 24 hours of coordinator running
-    time. Unset: no quota."""
+    time."""
     changes: int = Field(default=60, ge=10)
     """Rate limit per client: the burst of journal entries that it may cause apart from its updates, for example by
     failing tasks. After the burst, one entry is allowed every 10 seconds."""
     disk_bytes: int | None = Field(default=None, ge=1)
-    """Disk quota of the state folder, in bytes. An upload that would exceed it is rejected. Unset: no quota."""
+    """Disk quota of the state folder, in bytes. An upload that would exceed it is rejected."""
     min_free_bytes: int = Field(default=64 << 20, ge=0)
     """Free disk space, in bytes, that uploads must leave on the state folder's disk for the journal and the next
     adapter."""
@@ -103,8 +101,7 @@ class LimitsConfig(Section):
     """Maximum size of the global adapter, in bytes, when the first worker determines the adapted layers. It does not
     apply if `adapter.spec` is set."""
     organisations: tuple[OrganisationLimits, ...] = ()
-    """Per-organization overrides of these limits, written as `[[limits.organisations]]`. Empty: the same limits apply
-    to all organizations."""
+    """Overrides of these limits for some organizations."""
 
     @model_validator(mode="after")
     def _validate_organisations(self) -> LimitsConfig:

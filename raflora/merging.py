@@ -91,8 +91,7 @@ def merge(
 ) -> MergedAdapter:
     """Merge LoRA adapters of different ranks, weighting each by the number of examples it was trained on.
 
-    Merging runs locally and needs neither a coordinator nor torch. `raflora docs method` describes the aggregation
-    methods and their options.
+    Merging needs neither a coordinator nor torch. `raflora docs aggregation` describes the methods.
 
     Args:
         adapters: A mapping from each adapter to its number of training examples. An adapter is the path of a folder
@@ -103,13 +102,10 @@ def merge(
             its value from this adapter.
         base_model: The base model name to write into the result's configuration. Set it if the sites know the same
             base model under different names; the names are then not compared.
-        shrinkage: For raFLoRA, the rule for how far a rank index moves from its previous value toward the mean of
-            the adapters that cover it. The default, with `weight_floor=0`, applies no shrinkage.
-        weight_floor: For `shrinkage="weight-floor"`, the fraction of all examples, from 0 to 1, that must cover a rank
-            index for the index to move at full weight.
-        kappa: For `shrinkage="effective-owners"`, the constant in the factor `n_eff / (n_eff + kappa)`, where `n_eff`
-            is the effective number of adapters that cover the rank index.
-        energy_threshold: For `method="florist"`, the fraction of the energy to keep, above 0 and at most 1.
+        shrinkage: As the coordinator's setting `aggregation.shrinkage`.
+        weight_floor: As `aggregation.weight_floor`.
+        kappa: As `aggregation.kappa`.
+        energy_threshold: As `aggregation.energy_threshold`.
         accept: The findings despite which a federation's adapters are merged, as for `raflora export --accept`.
 
     Returns:

@@ -54,35 +54,31 @@ class ModelSection(Section):
     """The modules that LoRA adapts, as in PEFT's `target_modules`. With `class_name_head`, the names refer to modules
     in the trained layers, and are ignored if `trained_layers` is 0."""
     modules_to_save: tuple[str, ...] = ()
-    """Modules that are trained in full alongside LoRA, such as a new classification head, as in PEFT's
-    `modules_to_save`."""
+    """Modules that are trained in full, as in a coordinator's `adapter.modules_to_save`."""
     class_name_head: bool = False
     """Use a frozen classification head whose weights are the label names, embedded by the same encoder, so that only
     LoRA is trained. For text classification only."""
     trained_layers: int = Field(default=0, ge=0)
-    """The number of top layers that LoRA adapts. The frozen layers below them run once per record, without dropout,
-    and their activations are cached. 0: adapt all layers or, with `class_name_head`, only an identity projection
-    between the encoder and the head. For speech to text, these are layers of the decoder, and the encoder's output is
-    cached."""
+    """The number of top layers that LoRA adapts. The layers below them are cached, as with a worker's
+    `model.keep_frozen`. 0: adapt all layers or, with `class_name_head`, only an identity projection between the encoder
+    and the head. For speech to text, these are layers of the decoder, and the encoder's output is cached."""
     skip_padding: bool = False
     """With `trained_layers`, leave padding tokens out of the adapted layers. This is faster on a CPU. Results then
     equal those of a real federation only up to rounding."""
     revision: str | None = None
-    """The revision (branch, tag or commit) of a base model on the Hugging Face Hub."""
+    """As in a worker's `[model]`, with the same default."""
     offline: bool = False
-    """Offline mode: never contact the Hugging Face Hub."""
+    """As in a worker's `[model]`, with the same default."""
     device: Device = "auto"
-    """The device to train on: `auto`, `cpu`, `cuda`, or a specific GPU such as `cuda:1`."""
+    """As in a worker's `[model]`, with the same default."""
     dtype: Literal["auto", "float32", "bfloat16", "float16"] = "auto"
-    """The data type of the frozen weights, as in a worker's `model.dtype`. On a CPU without bfloat16 instructions,
-    `float32` is several times faster."""
+    """As in a worker's `[model]`, with the same default."""
     script: tuple[str, ...] = ()
-    """A custom training script, followed by its arguments, that trains every simulated client in place of the
-    built-in training loop. See `raflora docs python`."""
+    """A custom training script, followed by its arguments, that trains every client (`raflora docs python`)."""
 
 
 class DataSection(Section):
-    """The training and test data. `[clients]` sets how the training data is partitioned among the clients."""
+    """The training and test data."""
 
     folder: Path | None = None
     """The folder against which relative data paths are resolved. Unset: the folder in the environment variable
@@ -94,35 +90,33 @@ class DataSection(Section):
     """The test data on which accuracy is reported, in the same formats as `train`. It is never used for tuning or
     model selection."""
     text_column: str = "text"
-    """The column that holds the input text, for text classification and named-entity recognition."""
+    """As in a worker's `[data]`, with the same default."""
     image_column: str = "image"
-    """The column that holds the image, for image classification."""
+    """As in a worker's `[data]`, with the same default."""
     label_column: str = "label"
-    """The column that holds the class label: the name of the class or, if no class name is itself a number, its
-    index."""
+    """As in a worker's `[data]`, with the same default."""
     image_size: int | None = None
-    """The side length in pixels of the model's input images, for models that accept several sizes. Unset: the size in
-    the model's own configuration."""
+    """As in a worker's `[data]`, with the same default."""
     spans_column: str = "spans"
-    """The column that holds the entity spans for named-entity recognition (NER): a list of `[begin, end, type]`, with
-    character offsets. The entity types are collected from the training data."""
+    """As in a worker's `[data]`, with the same default."""
     prompt_column: str = "prompt"
-    """The column that holds the prompt, for language models."""
+    """As in a worker's `[data]`, with the same default."""
     response_column: str = "response"
-    """The column that holds the expected response, for language models."""
+    """As in a worker's `[data]`, with the same default."""
     chosen_column: str = "chosen"
-    """The column that holds the preferred response, for preference tuning."""
+    """As in a worker's `[data]`, with the same default."""
     rejected_column: str = "rejected"
-    """The column that holds the other response, for preference tuning."""
+    """As in a worker's `[data]`, with the same default."""
     audio_column: str = "audio"
-    """The column that holds the path of the recording, for speech to text. `text_column` holds the transcript."""
+    """As in a worker's `[data]`, with the same default."""
     prompt_template: str = "{prompt}"
-    """The prompt template for language models; `{prompt}` is replaced by the text of the prompt column."""
+    """As in a worker's `[data]`, with the same default."""
     max_response_chars: int = Field(default=0, ge=0)
     """The maximum response length in characters, for language models. Records with a longer response are dropped from
     both the training and the test data. 0: no limit."""
     labels: tuple[str, ...] = ()
-    """The labels, as in a coordinator's `model.labels`. Leave unset for named-entity recognition."""
+    """The labels, as in a coordinator's `model.labels`. Leave unset for named-entity recognition, whose types are
+    collected from the training data."""
     labels_file: Path | None = None
     """A JSON file with the list of class names, as an alternative to `labels`."""
     train_fractions: dict[str, Annotated[float, Field(gt=0, le=1)]] = Field(default_factory=dict)
@@ -133,8 +127,7 @@ class DataSection(Section):
     """The maximum number of training examples. Larger data is randomly subsampled, identically for every seed. 0: use
     all examples."""
     max_test: int = Field(default=0, ge=0)
-    """The maximum number of test examples. Larger data is randomly subsampled, identically for every seed. 0: use all
-    examples."""
+    """The maximum number of test examples, subsampled like `max_train`. 0: all."""
     validation: float = Field(default=0.1, ge=0, lt=1)
     """The fraction of each client's examples that is held out of training as its validation split, on which
     hyperparameter tuning is scored."""
@@ -161,17 +154,16 @@ class ClientsSection(Section):
     count: int = Field(ge=1, le=100_000)
     """The number of simulated clients."""
     partition: Literal["dirichlet", "shards", "natural", "iid"] = "dirichlet"
-    """How the training data is partitioned among the clients. `dirichlet`: non-IID, with each label's proportions
-    drawn from Dirichlet(`alpha`). `shards`: non-IID, with `shards_per_client` shards of the label-sorted data per
-    client. `natural`: by the groups in `group_column` or `groups_file`. `iid`: uniformly at random."""
+    """How the training data is partitioned among the clients. `dirichlet`: non-IID, with each label's proportions drawn
+    from Dirichlet(`alpha`). `shards`: non-IID, in shards of the label-sorted data. `natural`: by the groups in
+    `group_column` or `groups_file`. `iid`: uniformly at random."""
     alpha: float = Field(default=0.5, gt=0)
-    """The concentration parameter of the `dirichlet` partition. Smaller values give more label skew (non-IID data):
-    each client sees fewer labels."""
+    """The concentration of the `dirichlet` partition. Smaller values give more label skew."""
     size_ratio: float = Field(default=1.0, ge=1)
     """The expected size of the largest client relative to the smallest, for the `dirichlet` partition (quantity skew).
     The sizes in between form a geometric series."""
     shards_per_client: int = Field(default=2, ge=1)
-    """The number of shards of label-sorted data that each client gets in the `shards` partition."""
+    """The shards of each client in the `shards` partition."""
     group_column: str = ""
     """The column of the training data that defines the groups of the `natural` partition; the clients are divided
     evenly among its values. For tasks without classes (named-entity recognition, language models), the `dirichlet`
@@ -182,13 +174,12 @@ class ClientsSection(Section):
     min_examples: int = Field(default=8, ge=1)
     """The minimum number of examples per client."""
     ranks: tuple[Rank, ...] = Field(min_length=1)
-    """The LoRA ranks of the clients. List several to simulate heterogeneous ranks."""
+    """The LoRA ranks of the clients."""
     rank_weights: tuple[Annotated[float, Field(ge=0)], ...] = ()
     """The relative number of clients with each rank, one weight per entry of `ranks`. Empty: all ranks are equally
     common."""
     rank_order: Literal["random", "by-examples"] = "random"
-    """How ranks are assigned to clients. `random`: at random. `by-examples`: clients with more examples get higher
-    ranks."""
+    """How ranks are assigned. With `by-examples`, clients with more examples get higher ranks."""
     per_round: int = Field(ge=1)
     """The number of clients sampled for each round (the cohort size). A new sample is drawn every round."""
     dropout: float = Field(default=0.0, ge=0, lt=1)
@@ -238,26 +229,25 @@ class RoundsSection(Section):
 
 
 class PrivacySection(Section):
-    """Differential privacy at every client, as in a site's `policy.privacy`, with seeded noise. An arm with the preset
-    `init-private` uses noised sums, and any other DP-SGD."""
+    """Differential privacy at every client, with seeded noise. An arm with the preset `init-private` uses noised sums,
+    and any other DP-SGD."""
 
     epsilon: float = Field(default=0.0, ge=0)
     """The differential privacy budget (epsilon) of each client for the whole run. 0: no noise."""
     delta: float | None = Field(default=None, ge=1e-9, lt=1)
-    """The delta of (epsilon, delta)-differential privacy. Unset: 1 / (10 * the number of the client's examples), and
-    at most 1e-5 with `init-private`."""
+    """The delta of the guarantee. Unset: 1 / (10 * the client's examples), and at most 1e-5 with `init-private`."""
     clip: float = Field(default=1.0, gt=0)
-    """The DP-SGD clipping norm: each per-example gradient is clipped to this L2 norm."""
+    """As in a worker's `[policy.privacy]`, with the same default."""
     shared_noise: bool = False
-    """With `init-private`: every client adds only a part of the noise, as with `policy.privacy.shared_noise`."""
+    """As in a worker's `[policy.privacy]`, with the same default."""
 
 
 class PersonalizationSection(Section):
     """Personalization: a per-client comparison of local-only training, the global adapter and local fine-tuning."""
 
     test: float = Field(default=0.0, ge=0, lt=1)
-    """The fraction of each client's examples that is held out of all training as its test split. The local-only,
-    global and personalized adapters are compared on this split. 0: skip the comparison."""
+    """The fraction of each client's examples that is held out of all training as its test split. 0: skip the
+    comparison."""
 
 
 class Arm(MethodConfig):
@@ -266,15 +256,13 @@ class Arm(MethodConfig):
     name: str = Field(min_length=1, max_length=60, pattern=r"^[A-Za-z0-9._ =+-]+$")
     """The name of the arm in tables and plots."""
     download: Literal["slice", "whole"] = "slice"
-    """How much of the global adapter a client downloads, as in `adapter.download`. `slice`: only its rank slice.
-    `whole`: the full adapter, with the ranks above its slice frozen."""
+    """As in a coordinator's `[adapter]`, with the same default."""
     remainder: Precision = "coarse"
-    """The precision of the frozen ranks, as in `adapter.remainder`."""
+    """As in a coordinator's `[adapter]`, with the same default."""
     core: bool = False
-    """Have every client also train a small core matrix that mixes all directions of the global adapter, as in
-    `adapter.core`."""
+    """As in a coordinator's `[adapter]`, with the same default."""
     head: Literal["trained", "closed-form"] = "trained"
-    """How the classification head is fitted, as in `adapter.head`."""
+    """As in a coordinator's `[adapter]`, with the same default."""
     global_rank: int = Field(default=0, ge=0)
     """The rank of the global adapter, if it should exceed every client's rank. 0: the largest client rank."""
     rank: int = Field(default=0, ge=0)
@@ -325,10 +313,9 @@ class TuningSection(Section):
     decays: tuple[Decay, ...] = ("linear",)
     """The learning rate schedules (decay over the rounds) of the grid search."""
     seeds: tuple[int, ...] = (100,)
-    """The random seeds of the tuning runs. They must differ from the experiment's `seeds`, so that no reported
-    partition is used for tuning."""
+    """The random seeds of the tuning runs. They must differ from the experiment's `seeds`."""
     by: Literal["accuracy", "loss"] = "accuracy"
-    """The validation metric that selects the learning rate and schedule. Loss is less noisy when accuracy is low."""
+    """The validation metric that selects the learning rate and schedule."""
     num_rounds: int = Field(default=0, ge=0)
     """The maximum number of rounds in a tuning run. Short runs favor high learning rates. 0: `rounds.num_rounds`."""
     also_untuned: bool = True
@@ -346,10 +333,9 @@ class ExperimentConfig(Section):
     name: str = Field(min_length=1, max_length=60, pattern=r"^[A-Za-z0-9._-]+$")
     """The name of the experiment, which is also the name of its results folder."""
     description: str = ""
-    """A description of the experiment, shown at the top of the report."""
+    """Shown at the top of the report."""
     seeds: tuple[Annotated[int, Field(ge=0, lt=1 << 31)], ...] = Field(default=(0, 1, 2), min_length=1)
-    """The random seeds. Every arm runs once per seed, which determines the data partition, the rank assignment, the
-    cohorts, the adapter initialization and the batches."""
+    """The random seeds. Every arm runs once per seed, which also determines the data partition."""
     model: ModelSection
     data: DataSection
     clients: ClientsSection
@@ -360,7 +346,7 @@ class ExperimentConfig(Section):
     privacy: PrivacySection = PrivacySection()
     home: PersonalizationSection = PersonalizationSection()
     arms: tuple[Arm, ...] = Field(min_length=1)
-    """The arms to compare: aggregation methods, references and baselines."""
+    """The arms to compare."""
     tuning: TuningSection = TuningSection()
     without_gpu: dict[str, Any] = Field(default_factory=dict)
     """Overrides that apply when torch finds no GPU (CPU only), such as `"rounds.num_rounds" = 2`."""

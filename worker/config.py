@@ -37,7 +37,7 @@ class TlsConfig(Section):
     ca_file: Path | None = None
     """Certificate of the CA that signed the coordinator's certificate. Unset: the system's trusted CAs."""
     certificate_file: Path | None = None
-    """This worker's client certificate, for a coordinator that requires mutual TLS. Unset: none is presented."""
+    """This worker's client certificate, for a coordinator that requires mutual TLS."""
     key_file: Path | None = None
     """Private key that belongs to `certificate_file`."""
 
@@ -51,8 +51,7 @@ class CoordinatorAddress(Section):
     insecure: bool = False
     """Connect without TLS to a coordinator on another machine. Use this only on a private network or in a tunnel."""
     join_token: str = Field(default="", repr=False, exclude=True)  # secret: never logged or passed to the trainer
-    """The join token printed by `raflora site add`. The worker uses it once, to enroll and obtain its own
-    certificate. Not needed after enrollment."""
+    """The join token printed by `raflora site add`. It is needed only once, to enroll."""
     join_token_file: Path | None = None
     """File that contains the join token, as an alternative to `join_token`."""
     tls: TlsConfig | None = None
@@ -63,8 +62,8 @@ class CoordinatorAddress(Section):
     """The object store that this worker may contact directly, with presigned URLs, to download adapters and upload
     updates: https://HOST or https://HOST:PORT, without a path. Empty: all transfers go through the coordinator."""
     encoding: Literal["identity", "byte-planes"] = "identity"
-    """Compression of LoRA factors in transit. `identity`: none. `byte-planes`: lossless compression that saves about
-    a third of the bytes in bfloat16; useful on links slower than about 20 MB/s."""
+    """Compression of LoRA factors in transit. `identity`: none. `byte-planes`: lossless, and useful on links slower
+    than about 20 MB/s."""
 
     @field_validator("address")
     @classmethod
@@ -81,25 +80,22 @@ class ModelConfig(Section):
     path: str
     """Base model: a local folder or a Hugging Face Hub model id."""
     revision: str | None = None
-    """Hub commit that pins the version of the base model. Unset: the repository's default branch."""
+    """Hub commit that pins the version of the base model."""
     dtype: Literal["auto", "float32", "bfloat16", "float16"] = "auto"
     """Precision of the frozen base weights in memory. `auto`: the checkpoint's dtype, or bfloat16 for the unquantized
     layers of a quantized model, but float32 on a CPU that only emulates bfloat16, and float16 on a GPU that does.
     On a GPU, `auto` avoids float16 under a privacy budget, and if the model overflows in it."""
     quantization: Literal["none", "8bit", "4bit"] = "none"
     """Quantize the frozen base weights with bitsandbytes to save memory: `4bit` is QLoRA (NF4), `8bit` is LLM.int8.
-    Requires `pip install "raflora[quantized]"`."""
+    Needs the `quantized` extra."""
     gradient_checkpointing: bool = False
-    """Use gradient checkpointing: activations are recomputed in the backward pass, which saves memory and makes a
-    step about a third slower."""
+    """Recompute activations in the backward pass, which saves memory and makes a step about a third slower."""
     offload: Literal["auto", "none", "embedding", "optimizer", "blocks"] = "auto"
-    """CPU offloading: what stays in main memory, so that a small GPU trains a higher rank. `embedding`: an untied input
-    embedding. `optimizer`: also the adapter's master weights, gradients and optimizer state. `blocks`: also the frozen
-    blocks. `auto`: what `raflora probe` chose, and nothing without a probe."""
+    """CPU offloading: what stays in main memory, so that a small GPU trains a higher rank (`raflora docs offload`).
+    `auto`: what `raflora probe` chose, and nothing without a probe."""
     keep_frozen: bool = False
-    """Cache activations of the frozen layers: run the layers below the first adapted layer once per record and keep
-    their outputs in memory. Training is several times faster if only the last layers are adapted. On a CPU, a Llama,
-    Mistral or Qwen model keeps up to 256 MiB without this setting."""
+    """Cache the activations of the frozen layers below the first adapted one. Training is several times faster if only
+    the last layers are adapted."""
     device: Device = "auto"
     """Training device: `cpu`, `cuda`, or a specific GPU such as `cuda:1`. `mps` (Apple) and `xpu` (Intel) are
     untested and must be set explicitly. `auto`: `cuda` if it is available, otherwise `cpu`."""
@@ -116,29 +112,24 @@ class DataConfig(Section):
     """This site's training and test data. The records are not uploaded."""
 
     train: str = ""
-    """Training data: a CSV, TSV, JSON, JSONL, Parquet or Excel file (`book.xlsx#sheet` names a sheet), a folder or
-    pattern of such files or of .txt and .md documents, a saved dataset, or a Hub dataset id.
-    Required unless the worker is an evaluator or runs a custom training script."""
+    """Training data: a file, a folder, a pattern or a Hub dataset ID (`raflora docs data-formats`). Required unless the
+    worker is an evaluator or runs a custom training script."""
     test: str | None = None
-    """Test split used for evaluation, in any form of `train`. Required for an evaluator. Unset: the fraction
-    `holdout` of the training data is held out as the test split."""
+    """Test split used for evaluation, in any form of `train`. Required for an evaluator."""
     holdout: Probability | Literal["auto"] = "auto"
-    """Fraction of the training data that is held out as the test split when `test` is unset. A hash of each
-    record's group, or else of its input, decides, so the fraction is met only on average. Without a
-    privacy budget, a site with fewer than 100 groups or inputs starts with at least this fraction, rounded down.
-    `auto`: 0.1, but a site that teaches facts in fewer than 1,000 records holds out no record that alone states one."""
+    """Fraction of the training data that is held out as the test split when `test` is unset. It is met only on average.
+    Without a privacy budget, a site with fewer than 100 groups or inputs starts with at least this fraction, rounded
+    down. `auto`: 0.1, but a site that teaches facts in fewer than 1,000 records holds out no record that alone states
+    one."""
     teaches: Literal["auto", "task", "facts"] = "auto"
-    """What a language model should learn from the records. `task`: to answer new prompts of their kind, as scored on
-    held-out records. `facts`: what their answers state, which is counted and also trained on flashcards. `auto`: facts
-    if most records are brief questions and answers that look one up, and otherwise a task."""
+    """What a language model should learn from the records (`raflora docs facts`). `task`: to answer new prompts of
+    their kind. `facts`: what their answers state."""
     questions: Path | None = None
-    """Table of questions with known answers for a language model: two columns below a header, and up to 500 rows.
-    They are never trained on. A reply is right if it contains the answer, and no rival one from the table.
-    Unset: none."""
+    """Table of questions with known answers, on which a language model is tested (`raflora docs facts`)."""
     group_column: str | None = None
-    """Column with a group id (a patient, a speaker) for a grouped train/test split: all records of a group end up
-    in the same split, and a privacy budget protects the group as a whole. Like any column, it may be a nested
-    key, such as `metadata.patient_id`. Unset: a column with a usual name, chosen at the site's first start."""
+    """Column with a group id (a patient, a speaker) for a grouped train/test split: all records of a group end up in
+    the same split, and a privacy budget protects the group as a whole. Unset: a column with a usual name, chosen at the
+    site's first start."""
     group_by: Literal["path", "dicom", "none"] | None = None
     """Groups of images, recordings or documents without a `group_column`. `path`: the patient that the path names.
     `dicom`: the header's PatientID. `none`: no groups are looked for or suggested. Unset: chosen at the first start."""
@@ -146,35 +137,32 @@ class DataConfig(Section):
     """Whether each group is one person, so that consent texts and reports may say "per person". Unset: true for DICOM
     headers and for a column whose name says so, such as `patient_id`, but not for a visit, a slide or a path."""
     opt_out: Path | None = None
-    """List of the group IDs of persons who opted out: a text, CSV, JSON, Parquet or Excel file. Their records are left
-    out of both splits and of personalization, and a running worker applies a change before it trains again. Unset:
-    nobody is left out."""
+    """File with the group IDs of persons who opted out (`raflora docs data-protection`). Their records are left out of
+    both splits and of personalization."""
     opt_out_may_match_nobody: bool = False
     """Accept a list of opt-outs that is empty, or of which no ID is in the data, such as a national register. Otherwise
-    such a list stops the worker, because its export may have failed, or it may hold another kind of ID."""
+    such a list stops the worker."""
     replace_identifiers: bool | None = None
-    """Replace persons' names and numbers with invented ones before a model that writes text is trained. Set it to false
-    to train them, as for a staff directory; every site can then read them. Unset: true, except at a site that joined
-    before the worker replaced identifiers."""
+    """Replace persons' names and numbers with invented ones before a model that writes text is trained. If false, every
+    site can read them. Unset: true, except at a site that joined before the worker replaced identifiers."""
     public_values: Path | None = None
-    """A text file or a table with values that are trained as they are, such as your own phone number. Unset: only those
-    stay that your answers say to several different persons."""
+    """A text file or a table with values that are trained as they are, such as your own phone number."""
     personal_values: Path | None = None
     """A text file or a table with identifiers to replace wherever they occur, such as your patients' names."""
     identifier_classifiers: tuple[str, ...] = (DEFAULT_CLASSIFIER,)
-    """Token classifiers, as folders or Hub IDs, that search all records. Unset: the default runs only if the
-    patterns find a person. Empty: only the patterns and lists search, which miss rare names."""
+    """Token classifiers, as folders or Hub IDs, that search all records for identifiers (`raflora docs deidentify`).
+    Unset: the default runs only if the patterns find a person."""
     identifier_locale: str = "en_US"
     """The language and country of the invented names, such as de_DE."""
     subset: str | None = None
-    """Configuration name (subset) of a Hub dataset. Unset: the dataset's default configuration."""
+    """Configuration name (subset) of a Hub dataset."""
     train_split: str = "train"
     """Name of the split to train on, if `train` is a Hub dataset or a folder with splits."""
     test_split: str = "test"
     """Name of the split to evaluate on, if `test` is a Hub dataset or a folder with splits."""
     split_column: str | None = None
-    """Column with each record's split. Only the records whose value is in `train_split` are trained on. Unset: a
-    column with a usual name, such as `split`, holds out the records that it marks as test or validation data."""
+    """Column with each record's split. Only the records whose value is in `train_split` are trained on. Unset: a column
+    with a usual name, such as `split`."""
     include: tuple[str, ...] = ()
     """Files or subfolders of `train` that are training data whatever their names suggest. Each entry is a path below
     the folder, and may have wildcards."""
@@ -183,64 +171,56 @@ class DataConfig(Section):
     text_column: str = "text"
     """Column with the input text, for sequence classification, NER with spans and plain-text language modeling."""
     text_pair_column: str | None = None
-    """Column with the second text, for sentence-pair classification. Unset: each record has a single text."""
+    """Column with the second text, for sentence-pair classification."""
     image_column: str = "image"
-    """Column with the image, for a task on images: a PNG, JPEG, TIFF or DICOM file (as bytes, or as a path relative
-    to the data file), or rows of grayscale values. For image-text-to-text, it may also hold a list or be empty."""
+    """Column with the image: its path, its bytes, or rows of grayscale values. For image-text-to-text, it may also hold
+    a list or be empty."""
     image_range: tuple[float, float] | None = None
     """Pixel values that map to black and white in images with more than 8 bits, for example [0, 4095]. It replaces
     the windows of DICOM files. Unset: the range is derived from those of the site's images that have no window."""
     keep_windows: bool = False
     """Apply `image_range` only to the DICOM files that have no window or VOI lookup table of their own."""
     image_size: int | None = Field(default=None, ge=8, le=4096)
-    """Side length in pixels to which images are resized, for models that accept several input sizes. Unset: the size
-    in the model's own configuration. For image-text-to-text, it bounds the resolution and thus the image tokens."""
+    """Side length in pixels to which images are resized, for models that accept several input sizes. Unset: the model's
+    own size. For image-text-to-text, it bounds the resolution."""
     audio_column: str = "audio"
-    """Column with the recording, for speech to text: a WAV, FLAC, MP3 or Ogg file, as a path relative to the data file
-    or as bytes. The transcript is in `text_column`."""
+    """Column with the recording, for speech to text, as a path or as bytes. The transcript is in `text_column`."""
     feature_column: str = "features"
     """Column with precomputed features, for feature classification: a list of numbers, or one such list per token."""
     label_column: str = "label"
-    """Column with the class label: the class name or, if no class name is itself a number, the class index. For
-    multi-label classification, a list of names, or names separated by `;`, `|` or `,`. For regression, a number."""
+    """Column with the class label, the labels of multi-label classification, or the target of a regression."""
     label_map: tuple[Annotated[str, Field(pattern="=")], ...] = ()
     """Label values to replace before they are read, each as "OLD=NEW", such as ["-1=1", "=0", "Normal="]. An empty side
-    is an empty cell, and "COLUMN:OLD=NEW" applies to one column. In multi-label classification, NA is an unknown label,
-    which is masked."""
+    is an empty cell, and "COLUMN:OLD=NEW" applies to one column."""
     decimal_separator: Literal[".", ","] | None = None
     """Decimal separator of regression targets; the other character then groups thousands. Unset: inferred from the
-    column, and an ambiguous value such as 1,234 is an error."""
+    column."""
     one_hot: bool = False
     """Read the class from columns of 0 and 1 that are named after the classes (`lung` or `label_lung`), instead of
     from `label_column`. Each record must mark exactly one class, except in multi-label classification."""
     ignore_columns: tuple[str, ...] = ()
-    """Columns that look like model input but are deliberately not read. Any other such column stops
-    a join, and causes a warning when a worker starts. `messages.KEY` is a key of the messages, and `<TAG>` a text that
-    only looks like a placeholder. Also columns that only seem to mark records as withdrawn or not valid."""
+    """Columns that are deliberately not read, although they look like model input or seem to mark records as withdrawn.
+    `messages.KEY` is a key of the messages, and `<TAG>` a text that only looks like a placeholder."""
     skip_empty: bool = False
-    """Skip records whose input, label or response is empty or missing, and log their number. Otherwise such a record
-    is an error."""
+    """Skip records whose input, label or response is empty or missing, and log their number."""
     tokens_column: str = "tokens"
     """Column with the list of words, for token classification (NER). A .conll file provides its words under this
     name."""
     tags_column: str = "tags"
-    """Column with one tag per word, for token classification (NER): B-DRUG, I-DRUG, O. The IOB1, IOBES and BILOU
-    schemes are also accepted."""
+    """Column with one tag per word, for token classification (NER): B-DRUG, I-DRUG, O."""
     spans_column: str = "spans"
-    """Column with entity spans, for token classification (NER) of untokenized text in `text_column`: a list of
-    [start, end, label] with character offsets."""
+    """Column with the entity spans of the text in `text_column`, for NER: a list of [start, end, label]."""
     format: Literal["auto", "prompt-response", "messages", "text"] = "auto"
     """Dataset format for language models: prompt and response columns, chat messages, or plain text. `auto`: detected
     for each file."""
     prompt_column: str = "prompt"
-    """Column with the prompt, for language models, or the source text, for seq2seq. It is excluded from the loss."""
+    """Column with the prompt, for language models, or the source text, for seq2seq."""
     context_column: str | None = None
-    """Column with a text that the prompt refers to, for language models; it is appended to the prompt. Unset: no
-    context."""
+    """Column with a text that the prompt refers to, for language models; it is appended to the prompt."""
     response_column: str = "response"
     """Column with the target response (completion), for language models and seq2seq. Only it counts in the loss."""
     reasoning_column: str | None = None
-    """Column with the reasoning that a language model learns to write before its (last) answer. Unset: none."""
+    """Column with the reasoning that a language model learns to write before its (last) answer."""
     option_columns: tuple[str, ...] = ()
     """Columns with a question's options, or one column with a list or an object of them. They follow the prompt, one
     per line, as in `A. text`. Joining sets it."""
@@ -248,14 +228,12 @@ class DataConfig(Section):
     """Columns of text whose cells are lists or objects, written as JSON or as pandas writes them. Joining sets it.
     Messages, choices, tools and entities do not need it."""
     answer_form: Literal["index", "text", "accepted", "json", "json-without-nulls"] | None = None
-    """What an ambiguous answer is. `index` or `text`: of a choice, if the choices are numbers. `accepted`: the first
-    text of a list is trained, and any of them is right. `json`: the list is trained as JSON. `json-without-nulls` also
-    drops null fields, which Parquet adds. Joining sets it if the records show it, and otherwise asks. `text` also
-    unwraps `["yes"]` and `{"text": "yes"}`. Unset: a list of one text is that text."""
+    """What an ambiguous answer is. `index` or `text`: of a choice, if the choices are numbers. `accepted`, `json` or
+    `json-without-nulls`: of a list or an object (`raflora docs data-formats`). Joining sets it if the records show it,
+    and otherwise asks. `text` also unwraps `["yes"]` and `{"text": "yes"}`."""
     system_message: str = Field(default="", max_length=16_384)
     """A language model's system message for all of this site's prompts, such as "You answer for Northgate Clinic." It
-    goes before a record's own. The site's adapters record it for `chat`, `predict` and exports. It is not reported, but
-    it is trained on like the rest of a prompt."""
+    goes before a record's own. It is not reported, but it is trained on like the rest of a prompt."""
     enable_thinking: bool = False
     """Turn on the chat template's reasoning mode for all records, and have exports do the same. Joining sets it if
     nearly all records have reasoning. Otherwise it is on only for the training records that have reasoning."""
@@ -264,8 +242,7 @@ class DataConfig(Section):
     rejected_column: str = "rejected"
     """Column with the other response, for preference tuning (DPO)."""
     messages_column: str = "messages"
-    """Column with a chat conversation, for language models: a list of {"role", "content"}. The loss is computed on
-    the assistant's turns only."""
+    """Column with a chat conversation, for language models: a list of {"role", "content"}."""
     prompt_template: str = "{prompt}"
     """Prompt template for prompt-response data without a chat template. `{prompt}` is replaced by the text in
     `prompt_column`. For image-text-to-text, a template without `{prompt}` is the question of records that have none."""
@@ -278,19 +255,18 @@ class DataConfig(Section):
     answer_column: str = "answer"
     """Column with the correct answer, for multiple-choice evaluation: its index, letter (A, B, ...) or text."""
     documents: bool | None = None
-    """Read plain text as documents: a text longer than `max_length` becomes several examples, and a .txt or .md file
-    is one record. Otherwise a text is truncated, and each line of a file is a record. Unset: a new site chooses
-    true for plain text. At any other, it is true only for folders of .txt and .md files that were not read by line."""
+    """Read plain text as documents, of which every token is trained. Otherwise a text is truncated, and each line of a
+    file is a record. Unset: a new site chooses true for plain text. At any other, it is true only for folders of .txt
+    and .md files that were not read by line."""
     packing: bool = False
-    """Use sequence packing for language models: put several examples into one sequence of up to `max_length` tokens."""
+    """For language models, pack several examples into one sequence of up to `max_length` tokens."""
     batch_by_length: bool = False
-    """Ignored. Joining has written it into the settings of older sites, whose stored work is named after it."""
+    """Ignored. Older sites have it in their settings, and their stored work is named after it."""
     max_length: int = Field(default=256, ge=8, le=MAX_LENGTH)
-    """Maximum sequence length in tokens. Longer texts are truncated, and an example that would lose its entire
-    response is dropped. Unless it is set, the site's first start chooses it from the records, the model and the
-    device's memory. For image-text-to-text, it includes the image tokens, and that choice is 2048."""
+    """Maximum sequence length in tokens; longer texts are truncated. Unless it is set, the site's first start chooses
+    it from the records, the model and the device's memory."""
     max_examples: int | None = Field(default=None, ge=1)
-    """Maximum number of records to use from each of `train` and `test`; larger data is subsampled. Unset: all."""
+    """Maximum number of records to use from each of `train` and `test`; larger data is subsampled."""
 
     @model_serializer(mode="wrap")
     def _without_unset_classifiers(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
@@ -323,17 +299,15 @@ class LaunchConfig(Section):
     """Multi-GPU and multi-node training for one worker. See `raflora docs multi-gpu`."""
 
     processes: int = Field(default=1, ge=1, le=1024)
-    """Number of data-parallel training processes on this machine, one per GPU, started with torchrun. 1: a single
-    process."""
+    """Number of data-parallel training processes on this machine, one per GPU, started with torchrun."""
     accelerate_config: Path | None = None
     """File written by `accelerate config`, for multi-GPU, FSDP or DeepSpeed training. It also sets the number of
-    processes. Unset: accelerate's launcher is not used."""
+    processes."""
     command: tuple[str, ...] = ()
-    """Custom launcher (Slurm's srun, mpirun, ...): the command and arguments that are put in front of
-    `python -m raflora.worker.trainer`. Empty: no custom launcher."""
+    """Custom launcher (Slurm's srun, mpirun, ...): the command and arguments that are put in front of `python -m
+    raflora.worker.trainer`."""
     shard_base: bool = False
-    """Shard the frozen base model across the processes with FSDP, for a model that does not fit on one GPU. Slower
-    than a full copy per process, and incompatible with quantization."""
+    """Shard the frozen base model across the processes with FSDP, for a model that does not fit on one GPU."""
 
     @property
     def is_group(self) -> bool:
@@ -345,8 +319,8 @@ class ScriptConfig(Section):
     """A custom training script, for a federation whose `model.task` is "custom". See `raflora docs python`."""
 
     script: str = ""
-    """Custom training script: a Python file that loads its own model and data and calls `raflora.join` or
-    `raflora.federate`. The worker starts it. Empty: the built-in trainer is used."""
+    """A Python file that calls `raflora.join` or `raflora.federate`. The worker starts it in place of the built-in
+    trainer."""
     arguments: tuple[str, ...] = ()
     """Command-line arguments passed to the custom training script (`sys.argv`)."""
 
@@ -381,9 +355,9 @@ class WorkerConfig(Section):
     worker without `policy.privacy` stops there. Joining with `--epsilon 0` sets it."""
     home: Literal["auto", "meanwhile", "afterwards", "off"] = "auto"
     """Personalization: when to train this site's personalized adapter. `auto`: after the last round, and not with a
-    custom training script. `afterwards`: also compare it with a local-only baseline, which takes as long as all rounds.
-    `meanwhile`: start that baseline while the device is idle between rounds, unless the model is a language model.
-    `off`: never. With `policy.may_send_gain`, `auto` is `meanwhile` on a single GPU, and otherwise `afterwards`."""
+    custom training script. `afterwards`: also compare it with a local-only baseline. `meanwhile`: start that baseline
+    while the device is idle between rounds, unless the model is a language model. `off`: never. With
+    `policy.may_send_gain`, `auto` is `meanwhile` on a single GPU, and otherwise `afterwards`."""
     max_personalization_seconds: float = Field(default=0.0, ge=0)
     """Limit for a language model's training after the federation, estimated from the speed of its rounds. The
     local-only baseline is left out first, and then the local pass is shortened. 0: no limit."""
@@ -400,7 +374,7 @@ class WorkerConfig(Section):
     federation's full batch size. Unset: the full batch at once, or the micro-batch size that `raflora probe`
     proposed."""
     log_format: LogFormat = "text"
-    """Log format: `text` for people, `json` for log collectors and other programs."""
+    """Log format: `text` for people, or `json` for programs."""
     log_level: Literal["debug", "info", "warning", "error"] = "info"
     """Minimum severity of the messages that are logged."""
     coordinator: CoordinatorAddress = CoordinatorAddress()
@@ -414,11 +388,10 @@ class WorkerConfig(Section):
     policy: SitePolicy = SitePolicy()
     privacy_ledger: Literal["own"] | Path | None = None
     """The `privacy.json` of another worker with the same data, with which this worker shares one privacy budget for
-    good. `own`: keep a separate ledger in `state_dir`. Unset: that of any worker which this user has started on the
-    same file with a budget."""
+    good. `own`: keep a separate ledger. Unset: that of any worker which this user has started on the same file."""
     policy_file: Path | None = None
-    """Separate site policy file with the same keys as `[policy]`, for the person responsible for the data. If both
-    set a key, the stricter value applies. Unset: only `[policy]` applies."""
+    """Separate file with the keys of `[policy]`, for the person responsible for the data. If both set a key, the
+    stricter value applies."""
 
     @model_validator(mode="before")
     @classmethod

@@ -107,8 +107,7 @@ def list_sites(*, folder: AuthorityFolder = DEFAULT_FOLDER, format: Format = "ta
 def revoke(name: str, /, *, folder: AuthorityFolder = DEFAULT_FOLDER) -> None:
     """Revoke a site's join token and all its worker identities.
 
-    A running coordinator cancels the workers' open calls. Their contributions to finished rounds remain. To invite the
-    site again, run `raflora site add NAME --folder FOLDER`.
+    A running coordinator cancels the workers' open calls. Their contributions to finished rounds remain.
     """
     site = (access := open_authority(folder)).issuer.registry.revoke_site(name)
     access.record(f"site revoke {name}")

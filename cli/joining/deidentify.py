@@ -66,11 +66,10 @@ def deidentify(
 ) -> None:
     """Replace names and numbers in your records with invented ones.
 
-    Finds names, phone numbers, e-mail and street addresses, dates of birth, and record, account and card numbers,
-    and writes records that train as they are. The worker does this by itself, so you need the command only for a
-    custom training script, or to have a file. Labels, the person's ID column and your organization's values stay.
-    A private folder beside --out gets the original values and a page for review. After an interruption, the same
-    command goes on.
+    Finds names, phone numbers, e-mail and street addresses, dates of birth, and record, account and card numbers, and
+    writes records that train as they are. The worker does this by itself, so you need the command only for a custom
+    training script, or to have a file. A private folder beside --out gets the original values and a page for review.
+    After an interruption, the same command goes on.
 
     The result is still personal data, and some identifiers will be missed. No record leaves this machine.
     """

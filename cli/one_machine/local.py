@@ -57,10 +57,8 @@ async def local(
 ) -> int:
     """Run a coordinator and its workers on this machine.
 
-    Starts the coordinator from FEDERATION and one worker per file in WORKERS, and shows their progress. Use it to try
-    out a federation; other machines cannot connect. The settings are used as written, except that the coordinator
-    listens on a free port. Relative paths are resolved from the working directory. After an interruption, run the same
-    command again to resume.
+    Use it to try out a federation; other machines cannot connect. The settings are used as written, except that the
+    coordinator listens on a free port. After an interruption, run the same command again to resume.
     """
     config = settings_of(CoordinatorConfig, federation, overrides=set_)
     if config.server.identity is not None or config.server.tls is not None:

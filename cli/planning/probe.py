@@ -78,10 +78,9 @@ async def probe(
 ) -> int:
     """Find the largest LoRA rank that fits this machine.
 
-    Measures training steps on synthetic examples, and proposes a rank, a micro-batch size, a quantization and what to
-    offload to main memory. The result is written to probe.json in the worker's state_dir. A worker with rank = 0 takes
-    these from that file, and the measurements are sent to the coordinator when the worker joins. Stop the worker before
-    probing. The exit code is 1 if no rank fits.
+    Proposes a rank, a micro-batch size, a quantization and what to offload, in probe.json in the worker's state_dir. A
+    worker with rank = 0 takes these, and sends the measurements when it joins. Stop the worker before probing. The exit
+    code is 1 if no rank fits.
     """
     address = () if coordinator is None else (f"coordinator.address={coordinator}",)
     # Apply the launch file's precision, checkpointing and micro-batch size, because training will use them.

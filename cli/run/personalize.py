@@ -41,11 +41,10 @@ async def personalize(
 ) -> None:
     """Train a personalized adapter and measure the site's gain.
 
-    Fine-tunes the global adapter on this site's data, and keeps it or the result as the site's model. A language model
-    gets at most two passes, and none if it already knows the site's facts. Then trains a local-only baseline, which
-    takes as long as all rounds, and compares them on held-out records. A running worker does this between rounds. A
-    finished result is only printed, and another data.test only scores the model. Nothing leaves the site. After
-    Ctrl-C, run the same command to resume.
+    Fine-tunes the global adapter on this site's data, and keeps it or the result as the site's model. Then trains a
+    local-only baseline, which takes as long as all rounds, and compares them on held-out records. A running worker does
+    this between rounds. A finished result is only printed, and another data.test only scores the model. Nothing leaves
+    the site. After Ctrl-C, run the same command to resume.
     """
     if (state is None) == (config is None):
         raise ConfigError("raflora personalize: pass either the worker's state folder or its settings with --config")

@@ -34,10 +34,9 @@ async def worker(
 ) -> int:
     """Run a worker that trains on this site's data.
 
-    The worker trains at this site's rank for the coordinator named in its settings. With several settings files, it
-    takes part in one federation per file, with GPU time-sharing. To join for the first time, pass
-    `--join TOKEN --data FILE` instead: the worker shows the settings it inferred and writes them to a file. In a
-    terminal, it shows one progress line and its result, and logs to `worker.log` in its state folder.
+    With several settings files, the worker takes part in one federation per file, with GPU time-sharing. To join for
+    the first time, pass `--join TOKEN --data FILE`: the worker shows the settings it inferred and writes them to a
+    file. In a terminal, it shows one progress line and its result, and logs to `worker.log` in its state folder.
     """
     keep_memory_flat()  # applies only to this process; the trainer process has its own setting
     arm_as_planned(failpoints_plan())

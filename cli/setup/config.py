@@ -27,6 +27,7 @@ OVERRIDES = (
     "Each key can also be set with `--set section.key=value`, which takes precedence, or with the environment\n"
     f"variable `{ENVIRONMENT_PREFIX}SECTION__KEY` (`{ENVIRONMENT_PREFIX}KEY` for top-level keys)."
 )
+type _Row = tuple[str, str, str, str]  # key, type, default, description
 type SectionLinks = Mapping[type[Section], str]  # section -> Markdown reference to where its keys are documented
 ShowsAll = Annotated[bool, Parameter(name="--all", help="Print every setting, not only the everyday ones.")]
 app = App(name="config", help="Print the settings reference of the coordinator or worker.")
@@ -55,14 +56,21 @@ def _field_at(model: type[Section], key: str) -> FieldInfo:
     raise ValueError(f"{model.__name__} has no setting {key}; update cli/everyday.py")
 
 
-def tables(model: type[Section], told: SectionLinks = MappingProxyType({})) -> str:
-    """Return only the tables. Keys of the sections in `told` are replaced by a cross-reference."""
-    return "\n\n".join(_tables(model, told, path=())) + "\n"
+def tables(
+    model: type[Section], told: SectionLinks = MappingProxyType({}), described: Mapping[str, str] = MappingProxyType({})
+) -> str:
+    """Return only the tables.
+
+    Keys of the sections in `told` are replaced by a cross-reference, and those in `described` get that description.
+    """
+    return "\n\n".join(_tables(model, told, described, path=())) + "\n"
 
 
-def _tables(model: type[Section], told: SectionLinks, path: tuple[str, ...]) -> Iterator[str]:
+def _tables(
+    model: type[Section], told: SectionLinks, described: Mapping[str, str], path: tuple[str, ...]
+) -> Iterator[str]:
     """Yield the table of this section, then the tables of its subsections."""
-    rows = []
+    rows: list[_Row] = []
     inner = []
     elsewhere = {name: where for seen, where in told.items() if issubclass(model, seen) for name in seen.model_fields}
     for name, field in model.model_fields.items():
@@ -70,8 +78,7 @@ def _tables(model: type[Section], told: SectionLinks, path: tuple[str, ...]) -> 
         if name in elsewhere:
             continue
         if section is None:
-            cells = (cell.replace("|", "\\|") for cell in (_kind(field), _default(field), _sentence(field.description)))
-            rows.append(f"| `{name}` | {' | '.join(cells)} |")
+            rows.append((f"`{name}`", _kind(field), _default(field), described.get(name, _sentence(field.description))))
         else:
             inner.append((name, section))
         listed = _listed_section_in(field.annotation)
@@ -80,15 +87,25 @@ def _tables(model: type[Section], told: SectionLinks, path: tuple[str, ...]) -> 
     dotted = ".".join(part.strip("[]") for part in path)
     header = f"[[{dotted}]]" if path and path[-1].startswith("[") else f"[{dotted}]"
     title = f"### `{header}`" if path else "### Top level"
-    table = "\n".join([_TABLE_HEAD, *rows]) if rows else ""
-    yield "\n\n".join(
-        part for part in (title, _sentence(model.__doc__), table, _cross_reference(elsewhere, rows)) if part
-    )
+    about = "" if model in told else _sentence(model.__doc__)
+    table = "\n".join([_TABLE_HEAD, *_lines(rows)]) if rows else ""
+    yield "\n\n".join(part for part in (title, about, table, _cross_reference(elsewhere, rows)) if part)
     for name, section in inner:
-        yield from _tables(section, told, (*path, name))
+        yield from _tables(section, told, described, (*path, name))
 
 
-def _cross_reference(elsewhere: Mapping[str, str], rows: list[str]) -> str:
+def _lines(rows: list[_Row]) -> Iterator[str]:
+    """Yield the lines of a table. Keys with the same description, which refers to other settings, share a line."""
+    by_description: dict[str, list[_Row]] = {}
+    for row in rows:
+        by_description.setdefault(row[-1], []).append(row)
+    for description, same in by_description.items():
+        keys, kinds, defaults, _ = zip(*same, strict=True)
+        cells = (", ".join(keys), *(each[0] if len(set(each)) == 1 else "" for each in (kinds, defaults)), description)
+        yield f"| {' | '.join(cell.replace('|', r'\|') for cell in cells)} |"
+
+
+def _cross_reference(elsewhere: Mapping[str, str], rows: list[_Row]) -> str:
     """Return the cross-reference for keys that are documented elsewhere."""
     if not elsewhere:
         return ""

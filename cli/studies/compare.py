@@ -60,19 +60,15 @@ def compare(
 ) -> int:
     """Compare an experiment's arms in tables and plots.
 
-    Prints a table and writes a self-contained HTML report and PNG plots. Each EXPERIMENT is a folder written by
-    `raflora simulate`, or an experiment's file or name. A file or name is simulated first, into runs/NAME and with the
-    options of `raflora simulate`; the exit code is 1 if a run fails.
+    Prints a table and writes a self-contained HTML report and PNG plots. An experiment's file or name is simulated
+    first, into runs/NAME; the exit code is 1 if a run fails.
 
     The tables show the mean, standard deviation and number of seeds, at the global rank and at the clients' own ranks,
     and each arm's difference from --baseline, paired by seed.
 
-    `raflora compare real` runs the built-in real-* experiments, on real sources, and summarizes the gap to pooled
-    training in runs/real. `raflora compare pooled` does the same for the pooled-* experiments, on synthetic splits,
-    `raflora compare classifiers` and `raflora compare language` for the experiments on all blocks of a model,
-    `raflora compare vision` for a vision-language model, `raflora compare epsilon` for the epsilon-* experiments, on
-    private federations, and `raflora compare rules` for the rules-* experiments, which compare the default with other
-    rules.
+    These names run a group of built-in experiments: `real` (real sources), `pooled` (synthetic splits), `classifiers`
+    and `language` (all blocks of a model), `vision`, `epsilon` (private federations) and `rules` (the default beside
+    other rules). A summary, such as the gap to pooled training, goes to runs/NAME.
     """
     if not experiments:
         raise ConfigError("raflora compare: pass a results folder, an experiment file or an experiment name")

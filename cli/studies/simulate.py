@@ -84,8 +84,7 @@ def simulate(
 ) -> int:
     """Run an experiment with simulated clients.
 
-    Runs every arm with every seed. Each run is a federation of many clients in one process. EXPERIMENT is a settings
-    file or the name of a built-in experiment (see --list).
+    Runs every arm with every seed. Each run is a federation of many clients in one process.
 
     The results are written as tidy tables: runs.csv, rounds.csv, partitions.csv, accuracy.csv and, with [home],
     gains.csv. Run the same command again to resume an interrupted experiment.

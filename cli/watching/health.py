@@ -27,8 +27,7 @@ async def health(
 ) -> None:
     """Check the health of a coordinator or worker.
 
-    Queries the coordinator's grpc.health.v1 service or, with --worker, checks whether a worker is alive. The exit code
-    is 0 if it is healthy, and 1 if it is unhealthy or unreachable.
+    Queries the coordinator's grpc.health.v1 service. The exit code is 1 if it is unhealthy or unreachable.
     """
     if worker is not None:
         if not is_alive(worker, max_age, time.time()):

@@ -37,8 +37,7 @@ async def status(
     """Show the status of a federation.
 
     Opens with how good the adapter is, what protects the data and what to do next. The open round, the metrics by class
-    and the energy per rank partition follow. With --watch, a shorter display updates until the federation is finished,
-    and reconnects if the coordinator restarts.
+    and the energy per rank partition follow. The shorter display of --watch reconnects if the coordinator restarts.
     """
     if watch:
         await watch_status(connection, _view_for(format, stdout_console()))

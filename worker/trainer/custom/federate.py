@@ -69,9 +69,6 @@ def federate(trainer: Any, settings: str | PathLike[str]) -> None:
             `raflora worker`.
 
     Examples:
-        `trainer` is a `transformers.Trainer`, and `worker.toml` holds the site's name, its rank and the coordinator's
-        address:
-
         >>> raflora.federate(trainer, "worker.toml")
         >>> trainer.save_model("adapter")
     """

@@ -93,8 +93,7 @@ def join(
             would stop `raflora worker`.
 
     Examples:
-        `train` is your function that trains `model` on `dataset` for one round and returns the loss. `worker.toml`
-        holds the site's name, its rank and the coordinator's address. The federation has two rounds:
+        `train` is your function that trains `model` for one round and returns the loss. The federation has two rounds:
 
         >>> with raflora.join("worker.toml", model, num_examples=len(dataset)) as site:
         ...     for round in site:
