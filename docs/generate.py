@@ -247,8 +247,7 @@ def _python_api() -> Iterator[str]:
     yield _NOTICE.format("the docstrings of the names in raflora.__all__")
     yield (
         "These names are the public interface of `import raflora`. Everything else is internal.\n"
-        "[Use raFLoRA from Python](../how-to/python.md) shows how they work together.\n"
-        "`help()` also has an example for each class and method."
+        "[Use raFLoRA from Python](../how-to/python.md) shows how they work together."
     )
     package = griffe.load("raflora", search_paths=[DOCS.parent])
     for name in sorted(raflora.__all__, key=lambda name: (name == "errors", name[0].isupper(), name)):
@@ -261,9 +260,7 @@ def _python_object(name: str, found: Any, level: int) -> Iterator[str]:
         yield f"```python\n{found.signature()}\n```"
     prose, *sections = re.split(r"\n\n(?=\w+:\n| {4})", found.docstring.value, maxsplit=1)
     yield _escape(prose)
-    if level > 2 or not found.is_function:  # the example of a class or method repeats that of a function
-        sections = [re.sub(r"(?ms)^Examples:\n.*", "", text).strip() for text in sections]
-    yield from (f"```text\n{text}\n```" for text in sections if text)
+    yield from (f"```text\n{text}\n```" for text in sections)
     for member_name, member in found.members.items() if found.is_class or found.is_module else ():
         is_public = not member_name.startswith("_") and not member.is_imported and member.docstring
         if not is_public or member_name in _INTERNAL_METHODS:
