@@ -72,11 +72,11 @@ class Variant:
     trains: bool = True  # False: only the download is measured
 
 
-_ADAMW = "training.optimizer=adamw"
+_RECIPE_4 = ("training.recipe=classifier", "training.optimizer=adamw")
 VARIANTS = {
-    "plain LoRA": Variant(("adapter.download=slice", "adapter.core=false", _ADAMW)),
+    "plain LoRA": Variant(("adapter.download=slice", "adapter.core=false", *_RECIPE_4)),
     "default": Variant(),
-    "drift correction": Variant((_ADAMW, "training.core_optimizer=muon", "training.drift_correction=true")),
+    "drift correction": Variant((*_RECIPE_4, "training.core_optimizer=muon", "training.drift_correction=true")),
     "fine remainder": Variant(("adapter.remainder=fine", "adapter.global_rank=128"), trains=False),
     "coarse remainder": Variant(("adapter.remainder=coarse", "adapter.global_rank=128"), trains=False),
     "DP-SGD": Variant(uses_dp_sgd=True),

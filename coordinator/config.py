@@ -108,8 +108,8 @@ class AdapterConfig(Section):
     directions whose values differ widely. `raflora init` writes `fine`, or another for a large model in recipe 4."""
     transfer: Literal["values", "changes"] = "values"
     """What travels in each round. `values`: the factors themselves. `changes`: their changes in about 2 bits per value,
-    or 8 bits in a secure sum. `changes` applies only with `training.optimizer = "muon"` and `download = "whole"`.
-    `raflora init` writes it for recipe 5."""
+    or 8 bits in a secure sum. `changes` applies only in the `chat` recipe and with `download = "whole"`.
+    `raflora init` writes it with that recipe."""
     core: bool = False
     """Have every site, whatever its rank, also train a small core matrix that mixes all directions of the global
     adapter. Requires `download = "whole"`. `raflora init` enables it."""
@@ -176,7 +176,7 @@ class RoundsConfig(Section):
     that were changed during the run. `raflora init` writes 60 for language models, unless you give `--passes`."""
     overhead_share: float | None = Field(default=None, ge=0.01, le=0.9)
     """With `passes`, the share of the time that transfers and aggregation may take. A larger share gives more and
-    shorter rounds, and more traffic. The default is 0.25 with `training.optimizer = "muon"`, and otherwise 0.1."""
+    shorter rounds, and more traffic. The default is 0.25 in the `chat` recipe, and otherwise 0.1."""
     min_records: int = Field(default=0, ge=0)
     """With `passes`, the fewest records of all sites together for which a round is planned. The fewer a round has, the
     more of their words can be listed from its change. A pass still has at least `training.epoch_parts` rounds.
@@ -335,7 +335,7 @@ class AggregationConfig(MethodConfig):
     step_weights: bool | Literal["balanced"] = False
     """How far each site moves the global adapter. `"balanced"`: with the root of its records, so that a small site's
     topic is learned too. `true`: with its records. `false`: more than that, since a large site has more weight and also
-    takes more steps. It applies only with `training.optimizer = "muon"`, and not with `local_steps`.
+    takes more steps. It applies only in the `chat` recipe, and not with `local_steps`.
     `raflora init` writes `"balanced"` for a language model."""
     masked: bool = False
     """Enable secure aggregation (SecAgg): the coordinator learns only sums of updates, never an individual update.
@@ -374,6 +374,9 @@ class TrainingConfig(Section):
     """Hyperparameters of the local training that every client runs in each round. While a federation runs,
     `raflora set` changes the learning rate, its schedule, the steps, the epochs and the batch size."""
 
+    recipe: Literal["auto", "chat", "classifier"] = "auto"
+    """The training rules; see `raflora docs recipes`. `chat`: recipe 5, which `raflora init` writes for a language or
+    vision-language model. `classifier`: recipe 4. `auto`: `chat` with `optimizer = "muon"`, else `classifier`."""
     learning_rate: float = Field(gt=0, le=10)
     """Learning rate in the first round. Later rounds follow the schedule in `decay`."""
     decay: Literal["linear", "cosine", "constant", "cooldown"] = "linear"
@@ -388,7 +391,7 @@ class TrainingConfig(Section):
     """Number of epochs per round, over the local data or its current part. Used when `local_steps` is 0."""
     epoch_parts: int = Field(default=1, ge=1, le=MAX_EPOCH_PARTS)
     """Number of parts into which each site splits its records. A round trains on the next part. Each has at least four
-    batches, so a small site has fewer. It needs `optimizer = "muon"` and no `local_steps`.
+    batches, so a small site has fewer. It needs the `chat` recipe and no `local_steps`.
     `raflora init` writes 3 for a language model."""
     batch_size: int = Field(default=16, ge=1)
     """Batch size: the number of examples per optimizer step."""
@@ -401,14 +404,14 @@ class TrainingConfig(Section):
     lora_dropout: float = Field(default=0.0, ge=0, lt=1)
     """LoRA dropout probability, applied to the input of `lora_A` during training. 0 disables dropout."""
     optimizer: Literal["adamw", "muon"] = "adamw"
-    """Optimizer of the slices. `muon` also trains any core matrices, whatever `core_optimizer` says, with steps that
-    follow the scale of the base model's weights. `init` writes it for a language or vision-language model."""
+    """Optimizer of the slices, and in the `chat` recipe also of any core matrices. `muon` needs that recipe, and its
+    steps follow the scale of the base model's weights. `raflora init` writes it with that recipe."""
     core_optimizer: Literal["adamw", "muon"] = "adamw"
-    """Optimizer of the core matrices that sites train with their slices (`adapter.core`). `raflora init` writes
-    `muon`, unless it sets `optimizer`."""
+    """Optimizer of the core matrices that sites train with their slices (`adapter.core`), in the `classifier` recipe.
+    `raflora init` writes `muon` there."""
     drift_correction: bool = False
     """Correct the client drift of non-IID sites, as SCAFFOLD does, without sending more. It needs
-    `core_optimizer = "muon"` and `optimizer = "adamw"`. Each site keeps two copies of the adapter on disk."""
+    `core_optimizer = "muon"` and the `classifier` recipe. Each site keeps two copies of the adapter on disk."""
     freeze_token_layers: bool = False
     """Do not train the layers whose input depends on the token alone, since their update lists the round's words.
     `raflora init` sets it for models that read or write text, except in recipe 5: a language model's next layers list
@@ -417,6 +420,14 @@ class TrainingConfig(Section):
     """Also train a chat model on conversations that its base model writes at each site, so that it keeps its general
     knowledge. `raflora init` sets it for `causal-lm`. Turn it off for a model that will only ever do one task, or that
     should answer every question differently. Rounds with a privacy budget and custom scripts do without it."""
+
+    @model_validator(mode="after")
+    def _validate_optimizer(self) -> TrainingConfig:
+        if self.recipe == "classifier" and self.optimizer == "muon":
+            raise ValueError(
+                'recipe "classifier" has no steps for optimizer "muon"; set optimizer = "adamw", or recipe = "chat"'
+            )
+        return self
 
 
 class RecoveryConfig(Section):

@@ -57,7 +57,7 @@ def row_settings(
     row: Defaults, *, masked: bool = False, narrowest_layer: int = 0, per_rank: int = 0, is_warm: bool = False
 ) -> dict[str, Section]:
     """Return the sections of `default_settings` for this row."""
-    has_muon = row.optimizer == "muon"
+    is_chat = row.recipe == "chat"
     has_changes = row.transfer == "changes"
     rank = _fitting_rank(_USUAL_RANK, narrowest_layer, per_rank)
     is_large = per_rank >= LARGE_MODEL and not is_warm
@@ -81,17 +81,18 @@ def row_settings(
         masked=masked,
         secure_reports=masked,
         shrinkage="sqrt-share",
-        step_weights=has_muon and "balanced",
+        step_weights=is_chat and "balanced",
         momentum=row.momentum and "auto",
         max_change=4.0,
     )
     training = _section(
+        recipe=is_chat and "chat",
         learning_rate=float(row.learning_rate),
         decay=row.max_passes and "cooldown",
         local_epochs=1,
         batch_size=row.batch_size,
-        optimizer=has_muon and "muon",
-        core_optimizer=not has_muon and "muon",
+        optimizer=is_chat and "muon",
+        core_optimizer=not is_chat and "muon",
         epoch_parts=row.parts > 1 and row.parts,
     )
     return {"adapter": adapter, "aggregation": aggregation, "training": training}

@@ -456,7 +456,7 @@ class Manifest:
 
     def _has_step_weights(self, training: Training) -> bool:
         """With `local_steps`, all sites move equally far."""
-        applies = uses_adapter_muon(self) and not training.local_steps
+        applies = self.recipe.is_chat and not training.local_steps
         return bool(self.aggregation.step_weights) and applies
 
 
@@ -501,7 +501,9 @@ def recipe_of(source: Manifest | CoordinatorConfig) -> Recipe:
 
 
 def _recipe_name_for(config: CoordinatorConfig) -> str:
-    if uses_adapter_muon(config):
+    training = config.training
+    is_chat = training.recipe == "chat" or (training.recipe == "auto" and training.optimizer == "muon")
+    if is_chat and trained_parts_of(config) is not TrainedParts.CORE:
         return WITH_ADAPTER_MUON
     parts = config.adapter.core, config.adapter.head == "closed-form", config.aggregation.momentum == "auto"
     return LATEST if any(parts) or config.aggregation.protection is Protection.PRIVATE else ""

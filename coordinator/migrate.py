@@ -30,6 +30,7 @@ OMITTED_SETTINGS: Mapping[tuple[str, str], Any] = {
     ("adapter", "core"): False,
     ("adapter", "head"): "trained",
     ("rounds", "passes"): None,
+    ("training", "recipe"): "auto",
     ("training", "optimizer"): "adamw",
     ("training", "core_optimizer"): "adamw",
     ("training", "drift_correction"): False,

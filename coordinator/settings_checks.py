@@ -22,6 +22,11 @@ def check_settings(config: CoordinatorConfig) -> None:
     method = make_method(config.aggregation.options)
     if method.service_refusal:
         raise ConfigError(f"aggregation.method {method.name}: {method.service_refusal}; run it with raflora simulate")
+    if method.trains_core and config.training.recipe == "chat":
+        raise ConfigError(
+            f'training.recipe "chat" trains rank slices, but aggregation.method {method.name} has none; remove the '
+            "recipe, or use the method raflora"
+        )
     check_download(config.adapter.download, config.aggregation.options)
     check_momentum(config.aggregation.momentum, config.aggregation.options)
     if config.adapter.core:

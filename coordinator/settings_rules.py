@@ -16,7 +16,6 @@ from raflora.coordinator.manifest import (
     recipe_of,
     trained_parts_of,
     training_of,
-    uses_adapter_muon,
 )
 from raflora.coordinator.migrate import Retired
 
@@ -96,7 +95,7 @@ def _planning_of(source: Manifest | CoordinatorConfig) -> Planning:
 
 
 def _trains_until_learned(source: Manifest | CoordinatorConfig) -> bool:
-    return source.training.decay == "cooldown" and uses_adapter_muon(source)
+    return source.training.decay == "cooldown" and recipe_of(source).is_chat
 
 
 def _stopping_of(source: Manifest | CoordinatorConfig) -> StoppingRules:

@@ -93,7 +93,8 @@ def _of_0_11_0(*changes):
     return _of_0_10_0({"rounds": {"max_passes": 12}, "training": {"decay": "cooldown"}}, *changes)
 
 
-_UNTIL_LEARNED = {"rounds": {"max_passes": 60}}
+# These pins were recorded with `recipe = "auto"`, so they also show that naming the recipe changes nothing.
+_UNTIL_LEARNED = {"rounds": {"max_passes": 60}, "training": {"recipe": "chat"}}
 _PRIVATE = {
     "model": SETTINGS_OF_0_8_9["model"],
     "adapter": {"target_modules": ["q_proj", "down_proj"], "global_rank": 4},

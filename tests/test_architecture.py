@@ -360,7 +360,6 @@ def test_the_optimizers_name_selects_no_other_rule() -> None:
     wire = (
         "common/lora/training_plan.py",
         "coordinator/manifest.py",
-        "coordinator/settings_rules.py",
         "coordinator/servicers/",
     )
     wire += "worker/agent/messages.py", "worker/agent/transport/", "worker/agent/guard/validation.py"

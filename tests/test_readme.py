@@ -29,6 +29,7 @@ MEASURED_DEFAULT = {
     },
     "aggregation": {"shrinkage": "sqrt-share", "step_weights": "balanced", "momentum": "auto", "max_change": 4.0},
     "training": {
+        "recipe": "chat",
         "learning_rate": 1e-3,
         "decay": "cooldown",
         "local_epochs": 1,

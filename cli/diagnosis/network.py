@@ -174,7 +174,11 @@ async def _status(channel: grpc.aio.Channel, target: Target) -> status_pb2.Feder
 
 async def _handshake(channel: grpc.aio.Channel, target: Target) -> list[Check]:
     request = federation_pb2.HandshakeRequest(
-        protocol_min=PROTOCOL_OLDEST, protocol_max=PROTOCOL, software_version=software_version(), has_adapter_muon=True
+        protocol_min=PROTOCOL_OLDEST,
+        protocol_max=PROTOCOL,
+        software_version=software_version(),
+        has_adapter_muon=True,
+        has_chat_adamw=True,
     )
     stub = federation_pb2_grpc.FederationServiceStub(channel)
     asked_at = time.time()

@@ -29,7 +29,7 @@ from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.aggregation.forecast import CollapseForecast, energy_factor, forecast_collapse, half_life_of
 from raflora.coordinator.aggregation.svd.iterated import is_large
 from raflora.coordinator.config import CoordinatorConfig, TrainingConfig
-from raflora.coordinator.manifest import epoch_parts_of, num_rounds_of, remainder_bytes, transfers_changes
+from raflora.coordinator.manifest import epoch_parts_of, num_rounds_of, recipe_of, remainder_bytes, transfers_changes
 from raflora.coordinator.secure_aggregation.relay import too_few_organizations_warning
 from raflora.coordinator.settings_rules import rules_of
 from raflora.worker.device.footprint import (
@@ -225,8 +225,8 @@ def _drift_disk_bytes(inputs: PlanInputs) -> int:
     training = inputs.config.training
     rank = inputs.setting.extra_core_rank
     spec = AdapterSpec(inputs.spec.modules)
-    corrects_drift = training.drift_correction and training.core_optimizer == "muon" and training.optimizer != "muon"
-    if not (rank and corrects_drift) or inputs.setting.is_private:
+    corrects_drift = training.drift_correction and training.core_optimizer == "muon"
+    if not (rank and corrects_drift) or recipe_of(inputs.config).is_chat or inputs.setting.is_private:
         return 0
     return 2 * Layout(spec, rank).size_bytes + Layout(core_spec(spec, rank), rank).size_bytes
 

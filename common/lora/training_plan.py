@@ -54,6 +54,11 @@ class TrainingPlan:
         return self.epoch_parts > 1 and not self.local_steps
 
     @property
+    def step_bound(self) -> float:
+        """The largest root mean square of Muon's step on a slice, over the learning rate. 0 if AdamW trains it."""
+        return self.recipe.largest_step if self.uses_adapter_muon else 0.0
+
+    @property
     def recipe(self) -> Recipe:
         """The numbers of the federation's training recipe."""
         return recipe_named(self.recipe_name)

@@ -1,4 +1,4 @@
-"""Recipe 5, for language and vision-language models: Muon trains the slices and the cores. Pure.
+"""Recipe 5, for language and vision-language models: one optimizer trains the slices and the cores. Pure.
 
 No step depends on a site's records. A run goes on while it still has something to learn, which
 coordinator/federation/learning.py decides by the rules here. docs/decisions/0045, 0046 and 0061 have the reasons.
@@ -19,7 +19,7 @@ RECIPE_5 = Defaults(
     parts=3,
     batch_size=8,
     rounds=9,  # a language model overfits after a few epochs
-    optimizer="muon",
+    recipe="chat",
     transfer="changes",
     large_model_rank=64,  # training it takes 2 GB at 8B
     min_round_records=256,  # docs/decisions/0043
@@ -60,11 +60,11 @@ LEAST_FALL_OF_WRONG_ANSWERS = 0.01
 
 @dataclass(frozen=True)
 class ChatConstants(SharedConstants):
-    """The constants of recipe 5's steps. With `is_chat`, these rules apply too:
+    """The constants of Muon's steps in recipe 5. With `is_chat`, these rules apply, whatever the optimizer:
 
     - A slice's lora_A has rows of unit length. Otherwise both factors have equal lengths.
     - Server momentum is Nesterov's: the sites start from where it will carry the adapter.
-    - Clipping judges lora_A, lora_B and the cores each against their own median.
+    - `aggregation.step_weights` applies, and a run with a cooldown goes on until its facts are learned.
     - `adapter.transfer = "changes"` applies, and a site personalizes by one more pass of the rounds' task.
     """
 
@@ -136,11 +136,9 @@ def round_distance(recipe: ChatConstants, steps: int) -> float:
 
 
 def largest_change(plan: Plan[ChatConstants], steps: int) -> float:
-    """Return a bound on the root mean square by which so many steps change a parameter. 0 in another recipe."""
+    """Return a bound on the root mean square by which so many steps change a parameter. 0 with AdamW."""
     recipe = plan.recipe
-    if not recipe.is_chat:
-        return 0.0
-    return recipe.muon_headroom * recipe.largest_step * plan.learning_rate * round_distance(recipe, steps)
+    return recipe.muon_headroom * plan.step_bound * plan.learning_rate * round_distance(recipe, steps)
 
 
 def unclipped_change(plan: Plan[ChatConstants], steps: int, num_layers: int) -> float:

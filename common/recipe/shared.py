@@ -39,7 +39,7 @@ class Defaults:
     parts: int  # the rounds that share an epoch
     batch_size: int
     rounds: int
-    optimizer: Literal["adamw", "muon"] = "adamw"  # of the slices; Muon always trains the core matrices
+    recipe: Literal["chat", "classifier"] = "classifier"  # Muon trains the core matrices, and in "chat" the slices too
     transfer: Literal["values", "changes"] = "values"
     large_model_rank: int = 128  # the largest global rank from about 1.5B parameters on
     min_round_records: int = 0  # of all sites together
@@ -63,6 +63,10 @@ class Plan[Constants](Protocol):
 
     @property
     def muon_step(self) -> float:
+        """See TrainingPlan."""
+
+    @property
+    def step_bound(self) -> float:
         """See TrainingPlan."""
 
     @property

@@ -194,7 +194,7 @@ def square_of(previous: Array, values: Iterable[Array]) -> Matrix:
 
 def clip(rule: ChangeRule, changes: Changes) -> tuple[KeptFractions, Clipping]:
     """Return the fraction of each change to keep, and the clipping statistics for the report."""
-    if rule.muon is not None and rule.muon.plan.recipe.is_chat:
+    if rule.muon is not None and rule.muon.plan.step_bound:
         return _clip_by_factor(rule, _factors_of(rule, rule.muon, changes), changes)
     reference = changes
     if rule.by_factors and changes.numbers[0]:

@@ -7,7 +7,7 @@ With the round's aggregate P = B V^T and the last two global adapters W and W', 
 The previous change is projected onto the aggregate's row space, so the rank does not grow and no second truncation is
 needed. Core matrices change nothing outside that space. Fully trained tensors get the same term without the projection.
 
-With `training.optimizer = "muon"`, the row space moves too, and the next global adapter is the truncated SVD of
+In the `chat` recipe, the row space moves too, and the next global adapter is the truncated SVD of
 
     P + beta (P - W) + beta^2 (W - W')
 

@@ -340,7 +340,7 @@ def change_rule(manifest: Manifest, state: State) -> ChangeRule | None:
     if times is None or opened is None:
         return None
     plan = manifest.plan(opened.number, "", num_rounds=opened.num_rounds, head=state.head, training=opened.training)
-    uses_muon = plan.muon_step or plan.recipe.is_chat
+    uses_muon = plan.muon_step or plan.step_bound
     muon = MuonReach(plan, manifest.adapter.global_rank, len(manifest.spec.modules)) if uses_muon else None
     rule = ChangeRule(times, plan.learning_rate, by_factors=muon is not None or state.freezes_head, muon=muon)
     rule = replace(rule, ignores_head=muon is not None and state.freezes_head)

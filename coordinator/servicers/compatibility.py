@@ -9,7 +9,7 @@ from raflora.common.tasks import SEQ2SEQ
 from raflora.common.text.formatting import plain
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, is_older, software_version
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.manifest import WarmStart, trained_parts_of, uses_adapter_muon
+from raflora.coordinator.manifest import WarmStart, recipe_of, trained_parts_of, uses_adapter_muon
 from raflora.coordinator.migrate import OLDEST_WORKER
 from raflora.coordinator.settings_rules import sums_reports
 from raflora.v1 import federation_pb2 as pb
@@ -20,10 +20,9 @@ _MAX_VERSION_CHARS = 50
 def check_handshake(request: pb.HandshakeRequest, config: CoordinatorConfig) -> int:
     """Refuse a worker before it downloads and loads a model. Return the newest protocol that both sides support."""
     protocol = _common_protocol(request.protocol_min, request.protocol_max, request.software_version)
-    if uses_adapter_muon(config) and not request.has_adapter_muon:
-        raise ProtocolTooOld(
-            _cannot(request.software_version, "train by this federation's recipe 5 (training.optimizer)")
-        )
+    knows_optimizer = request.has_adapter_muon if uses_adapter_muon(config) else request.has_chat_adamw
+    if recipe_of(config).is_chat and not knows_optimizer:
+        raise _cannot(request.software_version, f'train by the chat recipe with "{config.training.optimizer}"')
     check_release(request.software_version)
     return protocol
 

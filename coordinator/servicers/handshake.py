@@ -25,7 +25,7 @@ from raflora.common.tasks import CAUSAL_LM, task_spec
 from raflora.common.text import disclosure
 from raflora.common.version import PROTOCOL, software_version
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.manifest import trained_parts_of, uses_adapter_muon
+from raflora.coordinator.manifest import recipe_of, trained_parts_of, uses_adapter_muon
 from raflora.coordinator.settings_rules import counts_facts, scores_answers, sums_reports
 from raflora.v1 import federation_pb2 as pb
 
@@ -50,6 +50,7 @@ def handshake_response(
         trains_core=parts is TrainedParts.CORE,
         trains_core_beside=parts is TrainedParts.FACTORS_AND_CORE,
         wants_statistics=has_head and config.adapter.head == "closed-form",
+        has_recipe_5=recipe_of(config).is_chat,
         uses_adapter_muon=uses_adapter_muon(config),
         freezes_token_layers=config.training.freeze_token_layers,
         uses_replay=config.training.replay,

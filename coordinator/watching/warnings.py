@@ -27,6 +27,7 @@ from raflora.coordinator.federation.scores import reason_not_counted, rules_in_f
 from raflora.coordinator.federation.state import Client, Phase, State
 from raflora.coordinator.federation.step import Transition
 from raflora.coordinator.global_adapter.merging import report_from_json, train_loss_of
+from raflora.coordinator.manifest import recipe_of
 from raflora.coordinator.watching.participation_words import round_warnings
 from raflora.coordinator.watching.private_quality import chance_shortfall
 
@@ -121,14 +122,15 @@ def initialization_warnings(config: CoordinatorConfig, *, is_founded: bool) -> t
 def ignored_settings(config: CoordinatorConfig) -> tuple[str, ...]:
     """Return a warning for each setting that is given but that recipe 5 does not use."""
     training = config.training
+    is_other = training.core_optimizer != training.optimizer
     is_given = {
         "drift_correction": training.drift_correction,
-        "core_optimizer": "core_optimizer" in training.model_fields_set and training.core_optimizer == "adamw",
+        "core_optimizer": "core_optimizer" in training.model_fields_set and is_other,
     }
     return tuple(
-        f'training.{name} has no effect with training.optimizer = "muon"; delete it'
+        f"training.{name} has no effect in the chat recipe; delete it"
         for name in is_given
-        if is_given[name] and training.optimizer == "muon"
+        if is_given[name] and recipe_of(config).is_chat
     )
 
 

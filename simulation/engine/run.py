@@ -28,6 +28,7 @@ from raflora.coordinator.config import (
 )
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.manifest import Manifest, num_rounds_of
+from raflora.coordinator.migrate import OMITTED_SETTINGS
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import LocalWork
 from raflora.simulation.data.contents import InputDigests
@@ -202,10 +203,7 @@ def settings_of(
         "data": experiment.data.model_dump(mode="json", exclude={"folder"} | experiment.data.unset),
         "clients": _dump(experiment.clients, newer={"size_ratio"}),
         "rounds": _dump(experiment.rounds, newer={"validates", "passes", "max_passes"}),
-        "training": _dump(
-            experiment.training,
-            newer={"optimizer", "core_optimizer", "drift_correction", "epoch_parts", "freeze_token_layers", "replay"},
-        ),
+        "training": _dump(experiment.training, newer={key for name, key in OMITTED_SETTINGS if name == "training"}),
         **({"privacy": _dump(experiment.privacy, newer={"shared_noise"})} if experiment.privacy.epsilon else {}),
         **({"home": experiment.home.model_dump(mode="json")} if experiment.home.test else {}),
         "population": {"division": divided.hexdigest(), **(asdict(contents) if contents else {})},

@@ -126,6 +126,7 @@ def assert_only_the_handshake_was_heard(site: WatchedSite, *reasons: str) -> Non
         "protocol_max",
         "software_version",
         "has_adapter_muon",  # follows from the version
+        "has_chat_adamw",  # likewise
         "client_id",
     }
     assert not (site.folder / "pid").exists(), "no trainer was started"

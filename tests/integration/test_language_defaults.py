@@ -48,6 +48,8 @@ def test_settings_that_only_recipe_4_uses_are_reported(tmp_path):
     assert not ignored_settings(settings_of(CoordinatorConfig, file))
     for setting in ("training.drift_correction=true", "training.core_optimizer=adamw"):
         assert len(ignored_settings(settings_of(CoordinatorConfig, file, overrides=(setting,)))) == 1
+    with_adamw = ("training.optimizer=adamw", "training.core_optimizer=muon")
+    assert len(ignored_settings(settings_of(CoordinatorConfig, file, overrides=with_adamw))) == 1
 
 
 @pytest.mark.torch

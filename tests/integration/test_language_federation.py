@@ -113,6 +113,21 @@ async def test_recipe_5_learns(flags, tmp_path, monkeypatch, capsys):
     assert "personalized" in await run(capsys, "privacy", "a")
 
 
+@MODES
+async def test_the_chat_recipe_learns_with_adamw_and_still_sends_changes(flags, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    sites = {"a": ("rank=2",), "b": (), "c": ()}
+    _, status, rounds = await federate(capsys, flags, sites, records=96, overrides=("training.optimizer=adamw",))
+    assert "clipped" not in status
+    history = read_history(Path("a"))
+    assert [(plan.uses_adapter_muon, plan.local_steps) for plan in history.rounds] == [(False, 4)] * 2
+    assert history.has_local_pass
+    assert [len(each["contributions"]) for each in rounds] == [3, 3]
+    assert rounds[1]["federated_metrics"]["eval_loss"] < rounds[0]["federated_metrics"]["eval_loss"]
+    first, second = (each for each in egress.read_entries(Path("a"))[0] if each["kind"] == "update")
+    assert second["size_bytes"] < first["size_bytes"] if flags else second["dtype"] == "ternary"
+
+
 @pytest.mark.parametrize(
     ("flags", "sites", "trained"),
     [

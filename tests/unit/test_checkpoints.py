@@ -111,7 +111,8 @@ def test_a_checkpoint_that_cannot_be_read_or_written_does_not_stop_the_round(tmp
 @pytest.mark.parametrize("task", ["causal-lm", "sequence-classification", "dpo", "seq2seq", "regression"])
 def test_a_short_batch_within_a_round_trains_like_one_at_its_end(task, tmp_path):
     work = _work(task, tmp_path)
-    recipe_4 = {"optimizer": "adamw", "core_optimizer": "muon"}  # recipe 5 shortens the steps of the longer round
+    # Recipe 5 shortens the steps of the longer round.
+    recipe_4 = {"recipe": "classifier", "optimizer": "adamw", "core_optimizer": "muon"}
     manifest = Manifest.of(_config(task, "plain", work.spec, recipe_4), work.spec, "")
     given = AdapterDistributor(manifest, manifest.first_adapter()).for_rank(2)
     examples = list(work._examples.train)[:27]

@@ -51,8 +51,10 @@ def test_only_a_small_site_repeats_its_records(records, steps):
 
 @pytest.mark.parametrize(("records", "steps", "factor"), [(1024, 384, 1), (2048, 800, 2), (4096, 1536, 3)])
 def test_only_a_long_baseline_has_a_higher_learning_rate(records, steps, factor):
-    plan = plan_for([replace(ROUND, local_steps=steps)], records)
+    plan = plan_for([replace(ROUND, local_steps=steps, uses_adapter_muon=True)], records)
     assert (plan.own.plan.learning_rate, plan.alone.plan.learning_rate) == pytest.approx((1e-3, factor * 1e-3))
+    with_adamw = plan_for([replace(ROUND, local_steps=steps)], records)  # its steps do not shrink in a long run
+    assert with_adamw.alone.plan.learning_rate == 1e-3
 
 
 def test_the_export_computes_the_trained_slice_the_remainder_and_the_core():

@@ -59,7 +59,7 @@ def test_a_site_that_skips_rounds_counts_as_one_with_a_block_in_each():
     assert weights == {"a": 4800, "b": 3840, "c": 2400, "d": 2400}
 
 
-def test_only_muon_has_them():
+def test_only_the_chat_recipe_has_them():
     manifest = manifest_with()
     assert manifest.plan(1, "").has_step_weights
     assert step_weight(manifest_with(optimizer="adamw").plan(1, ""), 9600) == 9600

@@ -95,6 +95,7 @@ class HandshakeResult:
     epsilon: float = 0.0  # the budget that a private federation proposes; 0: it asks for no noised sums
     plans_rounds: bool = field(default=False, kw_only=True)  # it derives the rounds from a number of passes
     max_passes: float = field(default=0.0, kw_only=True)  # the most that it makes by itself; 0: not known
+    has_recipe_5: bool = field(default=False, kw_only=True)  # the plans will name it
     uses_adapter_muon: bool = field(default=False, kw_only=True)  # as in TrainingPlan
     freezes_token_layers: bool = field(default=False, kw_only=True)  # as in TrainingPlan
     uses_replay: bool = field(default=False, kw_only=True)  # likewise
@@ -108,7 +109,8 @@ class HandshakeResult:
     def by_default(cls, model: ModelRequest) -> HandshakeResult:
         """Return what a check of the data assumes without a coordinator: the defaults of `raflora init`."""
         usual = defaults_of(model.task)
-        found = cls(0, "", model, usual.batch_size, uses_adapter_muon=usual.optimizer == "muon")
+        is_chat = usual.recipe == "chat"
+        found = cls(0, "", model, usual.batch_size, has_recipe_5=is_chat, uses_adapter_muon=is_chat)
         return replace(found, wants_sums=(FACT_COUNTS,), plans_rounds=True) if model.task == CAUSAL_LM else found
 
     @property
@@ -120,11 +122,6 @@ class HandshakeResult:
     def trained_parts(self) -> TrainedParts:
         """What the sites train."""
         return TrainedParts.of(trains_core=self.trains_core, has_extra_core=self.has_extra_core)
-
-    @property
-    def has_recipe_5(self) -> bool:
-        """Whether the plans will name recipe 5, which the handshake tells only by the optimizer."""
-        return self.uses_adapter_muon
 
     @property
     def asked_sums(self) -> tuple[str, ...]:

@@ -117,21 +117,23 @@ class ModelRequest(_message.Message):
     def __init__(self, base_model: _Optional[str] = ..., base_model_digest: _Optional[str] = ..., task: _Optional[str] = ..., labels: _Optional[_Iterable[str]] = ..., target_modules: _Optional[_Iterable[str]] = ..., modules_to_save: _Optional[_Iterable[str]] = ..., global_rank: _Optional[int] = ..., seed: _Optional[int] = ..., prefers_chat: bool = ..., chat_template: _Optional[str] = ..., has_reference: bool = ...) -> None: ...
 
 class HandshakeRequest(_message.Message):
-    __slots__ = ("protocol_min", "protocol_max", "software_version", "client_id", "has_adapter_muon")
+    __slots__ = ("protocol_min", "protocol_max", "software_version", "client_id", "has_adapter_muon", "has_chat_adamw")
     PROTOCOL_MIN_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_MAX_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     HAS_ADAPTER_MUON_FIELD_NUMBER: _ClassVar[int]
+    HAS_CHAT_ADAMW_FIELD_NUMBER: _ClassVar[int]
     protocol_min: int
     protocol_max: int
     software_version: str
     client_id: str
     has_adapter_muon: bool
-    def __init__(self, protocol_min: _Optional[int] = ..., protocol_max: _Optional[int] = ..., software_version: _Optional[str] = ..., client_id: _Optional[str] = ..., has_adapter_muon: bool = ...) -> None: ...
+    has_chat_adamw: bool
+    def __init__(self, protocol_min: _Optional[int] = ..., protocol_max: _Optional[int] = ..., software_version: _Optional[str] = ..., client_id: _Optional[str] = ..., has_adapter_muon: bool = ..., has_chat_adamw: bool = ...) -> None: ...
 
 class HandshakeResponse(_message.Message):
-    __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics", "wants_reports", "initial_adapter_digest", "wants_sums", "sums_reports", "epsilon", "plans_rounds", "uses_adapter_muon", "freezes_token_layers", "max_passes", "uses_replay", "wants_retention")
+    __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics", "wants_reports", "initial_adapter_digest", "wants_sums", "sums_reports", "epsilon", "plans_rounds", "uses_adapter_muon", "has_recipe_5", "freezes_token_layers", "max_passes", "uses_replay", "wants_retention")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
@@ -153,6 +155,7 @@ class HandshakeResponse(_message.Message):
     EPSILON_FIELD_NUMBER: _ClassVar[int]
     PLANS_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     USES_ADAPTER_MUON_FIELD_NUMBER: _ClassVar[int]
+    HAS_RECIPE_5_FIELD_NUMBER: _ClassVar[int]
     FREEZES_TOKEN_LAYERS_FIELD_NUMBER: _ClassVar[int]
     MAX_PASSES_FIELD_NUMBER: _ClassVar[int]
     USES_REPLAY_FIELD_NUMBER: _ClassVar[int]
@@ -178,11 +181,12 @@ class HandshakeResponse(_message.Message):
     epsilon: float
     plans_rounds: bool
     uses_adapter_muon: bool
+    has_recipe_5: bool
     freezes_token_layers: bool
     max_passes: float
     uses_replay: bool
     wants_retention: bool
-    def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ..., wants_reports: bool = ..., initial_adapter_digest: _Optional[str] = ..., wants_sums: _Optional[_Iterable[str]] = ..., sums_reports: bool = ..., epsilon: _Optional[float] = ..., plans_rounds: bool = ..., uses_adapter_muon: bool = ..., freezes_token_layers: bool = ..., max_passes: _Optional[float] = ..., uses_replay: bool = ..., wants_retention: bool = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ..., wants_reports: bool = ..., initial_adapter_digest: _Optional[str] = ..., wants_sums: _Optional[_Iterable[str]] = ..., sums_reports: bool = ..., epsilon: _Optional[float] = ..., plans_rounds: bool = ..., uses_adapter_muon: bool = ..., has_recipe_5: bool = ..., freezes_token_layers: bool = ..., max_passes: _Optional[float] = ..., uses_replay: bool = ..., wants_retention: bool = ...) -> None: ...
 
 class RankProfile(_message.Message):
     __slots__ = ("max_rank", "device", "memory_bytes", "num_examples", "examples_per_second", "measured", "evaluates_only", "num_eval_examples", "privacy", "sends_statistics", "min_round_examples", "scores_answers", "batched_examples")

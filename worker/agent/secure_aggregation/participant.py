@@ -66,7 +66,7 @@ _COMPARED: tuple[str, ...] = (
 _COMPARED += ("warmup_steps", "freezes_lora_A", "lora_dropout")
 # Without core matrices, none of these can isolate a site: a frozen head is replaced by noise (vector.py).
 _COMPARED_WITH_CORES = ("freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name")
-_COMPARED_WITH_MUON = ("epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon")
+_COMPARED_IN_CHAT = ("epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon")
 
 log = structlog.get_logger()
 
@@ -102,10 +102,10 @@ class Participant:
         if task.kind is TaskKind.EVALUATE:
             received = {name: getattr(task.evaluation, name) for name in _COMPARED_IN_EVALUATION}
         else:
-            has_muon = task.kind is TaskKind.TRAIN and task.plan.uses_adapter_muon
-            names = _COMPARED + _COMPARED_WITH_CORES * (self.has_cores or has_muon) + _COMPARED_WITH_MUON * has_muon
+            is_chat = task.kind is TaskKind.TRAIN and task.plan.recipe.is_chat
+            names = _COMPARED + _COMPARED_WITH_CORES * (self.has_cores or is_chat) + _COMPARED_IN_CHAT * is_chat
             received = {name: getattr(task.plan, name) for name in names}
-            received |= RETIRED_OF_MUON_PLAN if has_muon else {}
+            received |= RETIRED_OF_MUON_PLAN if is_chat else {}
         received |= {"max_change": task.max_change, "discarded": task.discarded_rounds} if self.has_cores else {}
         received |= {} if task.continues_round is None else {"continues": True, "discarded": task.discarded_rounds}
         received |= {"skips": True} if task.kind is TaskKind.TRAIN and task.plan.skips_rounds else {}

@@ -166,6 +166,7 @@ class CoordinatorClient:
             software_version=self._software_version,
             client_id=self.client_id if is_joining else "",
             has_adapter_muon=True,
+            has_chat_adamw=True,
         )
         answer = await self._answer(self._connection.federation.Handshake(request, timeout=self._rpc_seconds))
         return wire.handshake_result_of(answer)

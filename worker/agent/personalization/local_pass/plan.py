@@ -100,7 +100,7 @@ def plan_for(rounds: Sequence[TrainingPlan], num_examples: int, max_pass_steps: 
     steps = max(1, int(min(local_steps(num_examples, task.batch_size), max_pass_steps)))
     repeated = max(0, steps - ceil(num_examples / task.batch_size))  # without these, the baseline would lag further
     alone = max(steps, repeated + sum(plan.local_steps for plan in rounds))
-    factor = min(_MAX_RATE_FACTOR, max(1.0, alone / _LONG_BASELINE))
+    factor = min(_MAX_RATE_FACTOR, max(1.0, alone / _LONG_BASELINE)) if task.uses_adapter_muon else 1.0
     return LocalPlan(own=single_run(task, rate, steps), alone=single_run(task, factor * rate, alone))
 
 
