@@ -91,6 +91,13 @@ def current_section(name: str, content: Any) -> Any:
     return {key: value for key, value in content.items() if key not in _RETIRED_SETTINGS[name]}
 
 
+def retired_keys(settings: Mapping[str, Any]) -> list[str]:
+    """Return the keys of a valid settings file that are gone."""
+    return [
+        f"{name}.{key}" for name, keys in _RETIRED_SETTINGS.items() for key in settings.get(name, ()) if key in keys
+    ]
+
+
 def current_report(content: Mapping[str, Any]) -> dict[str, Any]:
     """Return the JSON of a round's report in today's form."""
     return {key: value for key, value in content.items() if key not in _RETIRED_OF_REPORT}

@@ -23,13 +23,14 @@ from raflora.common.lora.codec import rounded_to
 from raflora.common.lora.target_range import in_target_units
 from raflora.common.recipe.chat import Role
 from raflora.common.reports.calibration import with_temperature
-from raflora.common.settings import environment_for_restart, failpoints_plan, take_restart_marker
+from raflora.common.settings import environment_for_restart, failpoints_plan, read_toml, take_restart_marker
 from raflora.common.system.durable import sweep_parts
 from raflora.common.system.failpoints import arm_as_planned
 from raflora.common.system.memory import freeze_imports, keep_memory_flat
 from raflora.common.system.processes import raise_limit
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.migrate import retired_keys
 from raflora.coordinator.server import run_coordinator
 from raflora.coordinator.servicers.handshake import sent_by_sites
 from raflora.coordinator.stores.backup import JOURNAL_FILE
@@ -64,6 +65,8 @@ async def coordinator(
     sys.setswitchinterval(_SWITCH_INTERVAL_SECONDS)
     raise_limit()
     set_up_logs(settings.log_format, settings.log_level, role="coordinator", federation=settings.name)
+    if config and config.is_file() and (keys := retired_keys(read_toml(config))):  # a pipe cannot be read again
+        log.warning("these settings have no effect; delete them", keys=", ".join(keys))
     folder = settings.export_dir
     _check_export_dir(settings)
     is_restarted = take_restart_marker()

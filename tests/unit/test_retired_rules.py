@@ -1,10 +1,11 @@
 """Stored federations and settings files of training rules that are gone go on under today's rules."""
 
 import json
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
-from coordinators import SPEC, config_of
+from coordinators import SPEC, CoordinatorProcess, config_of, settings_of
 from numpy_site import NumpyWork, material_on, run_plan
 from planned_runs import Run
 from rounds import ADA, BOB, CEM, after, claims, founded, joins, opened, trains, uploads
@@ -47,6 +48,14 @@ def test_a_manifest_keeps_its_bytes_and_its_parts_with_or_without_the_old_settin
     assert (rules.exchanges_statistics, rules.has_data_bases, rules.is_migrated) == (False, True, True)
     assert config_of(tmp_path, **CORES, **RETIRED, training__epoch_parts=3) == today
     check_unchanged(stored, today)
+
+
+@pytest.mark.search
+def test_a_coordinator_names_the_settings_that_are_gone_and_starts(tmp_path):
+    with closing(CoordinatorProcess(tmp_path, settings_of(tmp_path, **CORES, **RETIRED))) as process:
+        said = process.wait_until("these settings have no effect; delete them")
+        assert said["keys"] == "adapter.core_merge, adapter.bases, aggregation.wide_cores, rounds.adapt_to_size"
+        process.wait_until_listening()
 
 
 def test_a_simulation_reads_the_reports_that_counted_moments():
