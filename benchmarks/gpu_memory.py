@@ -32,7 +32,7 @@ from benchmarks.common import models
 from benchmarks.common.report import print_table
 from raflora.cli.main import main as raflora
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.versions import WITH_ADAPTER_MUON
+from raflora.common.recipe.versions import LATEST_CHAT
 from raflora.common.settings import disable_native_jit
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import DataConfig, ModelConfig
@@ -50,7 +50,7 @@ TIES_EMBEDDINGS = {"llama-3.1-8b": False, "llama-3.2-3b": True}
 TOLERANCE = 0.1
 TASK = "causal-lm"
 # One step of two micro-batches, so that the second one finds the accumulated gradients in memory.
-PLAN = TrainingPlan(0.0, 1, 0.0, 2, 0.0, 1.0, 0, 0, uses_adapter_muon=True, recipe_name=WITH_ADAPTER_MUON)
+PLAN = TrainingPlan(0.0, 1, 0.0, 2, 0.0, 1.0, 0, 0, uses_adapter_muon=True, recipe_name=LATEST_CHAT)
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ from transformers import PrinterCallback
 from benchmarks.common.chats import save_model, stock_trainer, write_chats
 from benchmarks.common.report import print_table
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.versions import WITH_ADAPTER_MUON
+from raflora.common.recipe.versions import LATEST_CHAT
 from raflora.common.system.memory import keep_freed_tensors
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import DataConfig, ModelConfig
@@ -110,7 +110,7 @@ def _worker(folder: Path, chats: Path, *, global_rank: int, has_replay: bool) ->
     chat = general_chat(model, tokenizer_in(folder)) if has_replay else None
     replay = ReplaySource(model, chat, "site", examples).write() if chat else None
     options = TrainingOptions(replay=replay, shares_tokens=True)
-    plan = TrainingPlan(1e-3, 0, 1.0, BATCH, 0.0, 1.0, 0, 0, uses_adapter_muon=True, recipe_name=WITH_ADAPTER_MUON)
+    plan = TrainingPlan(1e-3, 0, 1.0, BATCH, 0.0, 1.0, 0, 0, uses_adapter_muon=True, recipe_name=LATEST_CHAT)
     began = time.process_time()
     train(model, examples, plan, collator=preparation.collator, report=lambda *_: None, options=options)
     seconds = time.process_time() - began

@@ -33,7 +33,7 @@ from benchmarks.common.operators import Operators
 from benchmarks.common.report import print_table
 from benchmarks.throughput import TEMPLATE
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.versions import WITH_ADAPTER_MUON
+from raflora.common.recipe.versions import LATEST_CHAT
 from raflora.common.settings import no_hub_kernels
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.adapter_files.prompting import PromptFormat
@@ -168,7 +168,7 @@ def _worker_arms(folder: Path, chats: Path, given: argparse.Namespace) -> Iterat
     preparation: Any = model.task.prepare(folder, model.base, (), DataConfig(max_length=MAX_LENGTH))
     examples = list(preparation.examples(list(read_rows(chats)), is_training=True).examples)
     put_adapter(model, RANK, GLOBAL_RANK - RANK, has_extra_core=True)
-    plan = TrainingPlan(1e-4, 0, 1.0, BATCH, 0.0, 1.0, 0, 0, uses_adapter_muon=True, recipe_name=WITH_ADAPTER_MUON)
+    plan = TrainingPlan(1e-4, 0, 1.0, BATCH, 0.0, 1.0, 0, 0, uses_adapter_muon=True, recipe_name=LATEST_CHAT)
 
     def arm(options: TrainingOptions, after_step: Callable[[], None]) -> None:
         ended = {0}

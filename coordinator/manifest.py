@@ -25,7 +25,7 @@ from raflora.common.privacy.queries import gradient_size
 from raflora.common.recipe.chat import rate_in_long_run
 from raflora.common.recipe.classifier import RoundFacts, core_divisor, planned_step, rate_below_head
 from raflora.common.recipe.defaults import defaults_of
-from raflora.common.recipe.versions import LATEST, VERSIONS, WITH_ADAPTER_MUON, Recipe, name_for_sites, recipe_named
+from raflora.common.recipe.versions import LATEST, LATEST_CHAT, VERSIONS, Recipe, name_for_sites, recipe_named
 from raflora.common.secure_aggregation.quantization import steps_of
 from raflora.common.secure_aggregation.vectors import vector_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
@@ -504,7 +504,7 @@ def _recipe_name_for(config: CoordinatorConfig) -> str:
     training = config.training
     is_chat = training.recipe == "chat" or (training.recipe == "auto" and training.optimizer == "muon")
     if is_chat and trained_parts_of(config) is not TrainedParts.CORE:
-        return WITH_ADAPTER_MUON
+        return LATEST_CHAT
     parts = config.adapter.core, config.adapter.head == "closed-form", config.aggregation.momentum == "auto"
     return LATEST if any(parts) or config.aggregation.protection is Protection.PRIVATE else ""
 

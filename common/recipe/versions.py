@@ -28,7 +28,7 @@ VERSIONS: Mapping[str, Recipe] = {
     "5": _FIFTH,
 }
 LATEST = "4"
-WITH_ADAPTER_MUON = "5"  # takes the place of LATEST with `training.recipe = "chat"`
+LATEST_CHAT = "5"  # takes the place of LATEST with `training.recipe = "chat"`
 
 # The constants that no site reads. A version that changes only these needs no upgraded workers.
 _COORDINATOR_ONLY = (

@@ -26,7 +26,7 @@ from tiny_models import (  # noqa: E402
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, slice_adapter  # noqa: E402
 from raflora.common.lora.codec import Layout, decode, encode  # noqa: E402
-from raflora.common.recipe.versions import WITH_ADAPTER_MUON  # noqa: E402
+from raflora.common.recipe.versions import LATEST_CHAT  # noqa: E402
 from raflora.worker.agent.supervision.process import TrainerDied  # noqa: E402
 from raflora.worker.agent.supervision.supervisor import TrainerProcess  # noqa: E402
 from raflora.worker.config import DataConfig, LaunchConfig, ModelConfig, WorkerConfig  # noqa: E402
@@ -50,7 +50,7 @@ if not torch.cuda.is_available():
     pytest.skip("no CUDA device", allow_module_level=True)
 
 ORDER = replace(LLAMA_ORDER, target_modules=("all-linear",))
-MUON = replace(PLAN, learning_rate=1e-3, local_steps=4, uses_adapter_muon=True, recipe_name=WITH_ADAPTER_MUON)
+MUON = replace(PLAN, learning_rate=1e-3, local_steps=4, uses_adapter_muon=True, recipe_name=LATEST_CHAT)
 TEXTS = [{"input_ids": [*range(n, n + 20)], "labels": [*range(n, n + 20)]} for n in range(10, 18)]
 
 

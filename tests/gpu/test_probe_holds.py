@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch")
 from published_models import save_published  # noqa: E402
 from tiny_models import LLAMA_ORDER, PLAN, tiny_llama  # noqa: E402
 
-from raflora.common.recipe.versions import WITH_ADAPTER_MUON  # noqa: E402
+from raflora.common.recipe.versions import LATEST_CHAT  # noqa: E402
 from raflora.worker.agent.profiling.measurement import Attempt  # noqa: E402
 from raflora.worker.agent.profiling.proposal import CannotMeasure, SearchSpace, propose  # noqa: E402
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig  # noqa: E402
@@ -39,7 +39,7 @@ MIB = 1 << 20
 RANK = 8
 BATCH = 2
 ORDER = replace(LLAMA_ORDER, target_modules=("all-linear",), lora_rank=RANK, extra_core_rank=RANK)
-MUON = replace(PLAN, local_steps=1, batch_size=BATCH, uses_adapter_muon=True, recipe_name=WITH_ADAPTER_MUON)
+MUON = replace(PLAN, local_steps=1, batch_size=BATCH, uses_adapter_muon=True, recipe_name=LATEST_CHAT)
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.lora.adapter import Factors, initial_adapter, slice_adapter
 from raflora.common.lora.core_matrix import initial_cores
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.versions import WITH_ADAPTER_MUON
+from raflora.common.recipe.versions import LATEST_CHAT
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import ModelConfig, WorkerConfig
 from raflora.worker.data.loading import Example
@@ -380,5 +380,5 @@ def _plan(run: DryRun, batch_size: int) -> TrainingPlan:
         seed=_SEED,
         lora_dropout=run.lora_dropout,
         uses_adapter_muon=run.uses_adapter_muon,
-        recipe_name=WITH_ADAPTER_MUON if run.uses_adapter_muon else "",
+        recipe_name=LATEST_CHAT if run.uses_adapter_muon else "",
     )

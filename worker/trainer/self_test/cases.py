@@ -16,7 +16,7 @@ from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.drift import NO_DRIFT
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import Query, SumRequest
-from raflora.common.recipe.versions import WITH_ADAPTER_MUON, Recipe
+from raflora.common.recipe.versions import LATEST_CHAT, Recipe
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.trainer.accelerator import emulates_bfloat16
 from raflora.worker.trainer.dp.sums import Summed, clipped_sum
@@ -181,7 +181,7 @@ def _is_exact(case: Case, model: AdaptedModel) -> bool:
 def _plan_for(case: Case) -> TrainingPlan:
     plan = TrainingPlan(1e-3, _STEPS, 0.0, BATCH_SIZE, 0.0, _NEVER_CLIPPED, warmup_steps=0, seed=0)
     if case.uses_adapter_muon:
-        return replace(plan, uses_adapter_muon=True, recipe_name=WITH_ADAPTER_MUON)
+        return replace(plan, uses_adapter_muon=True, recipe_name=LATEST_CHAT)
     return replace(plan, muon_step=_MUON_STEP * case.uses_muon, corrects_drift=case.corrects_drift)
 
 
