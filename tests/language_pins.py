@@ -90,11 +90,11 @@ def _of_0_10_0(*changes):
 
 
 def _of_0_11_0(*changes):
-    return _of_0_10_0({"rounds": {"max_passes": 12}, "training": {"decay": "cooldown"}}, *changes)
+    """These pins were recorded with `recipe = "auto"`, so they also show that naming the recipe changes nothing."""
+    return _of_0_10_0({"rounds": {"max_passes": 12}, "training": {"decay": "cooldown", "recipe": "chat"}}, *changes)
 
 
-# These pins were recorded with `recipe = "auto"`, so they also show that naming the recipe changes nothing.
-_UNTIL_LEARNED = {"rounds": {"max_passes": 60}, "training": {"recipe": "chat"}}
+_UNTIL_LEARNED = {"rounds": {"max_passes": 60}}
 _PRIVATE = {
     "model": SETTINGS_OF_0_8_9["model"],
     "adapter": {"target_modules": ["q_proj", "down_proj"], "global_rank": 4},
