@@ -30,6 +30,7 @@ OMITTED_SETTINGS: Mapping[tuple[str, str], Any] = {
     ("adapter", "core"): False,
     ("adapter", "head"): "trained",
     ("rounds", "passes"): None,
+    ("training", "recipe"): "auto",
     ("training", "optimizer"): "adamw",
     ("training", "core_optimizer"): "adamw",
     ("training", "drift_correction"): False,
@@ -88,6 +89,13 @@ def current_section(name: str, content: Any) -> Any:
     if not isinstance(content, dict):
         return content
     return {key: value for key, value in content.items() if key not in _RETIRED_SETTINGS[name]}
+
+
+def retired_keys(settings: Mapping[str, Any]) -> list[str]:
+    """Return the keys of a valid settings file that are gone."""
+    return [
+        f"{name}.{key}" for name, keys in _RETIRED_SETTINGS.items() for key in settings.get(name, ()) if key in keys
+    ]
 
 
 def current_report(content: Mapping[str, Any]) -> dict[str, Any]:

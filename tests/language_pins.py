@@ -90,7 +90,8 @@ def _of_0_10_0(*changes):
 
 
 def _of_0_11_0(*changes):
-    return _of_0_10_0({"rounds": {"max_passes": 12}, "training": {"decay": "cooldown"}}, *changes)
+    """These pins were recorded with `recipe = "auto"`, so they also show that naming the recipe changes nothing."""
+    return _of_0_10_0({"rounds": {"max_passes": 12}, "training": {"decay": "cooldown", "recipe": "chat"}}, *changes)
 
 
 _UNTIL_LEARNED = {"rounds": {"max_passes": 60}}
