@@ -1,9 +1,9 @@
-"""The state machine's transition function, which maps a request and the time to events, commands and an outcome.
+"""The state machine's transition function, which maps a request and the time to events and an outcome.
 
     transition = step(state, SubmitUpdate(...), now)
 
-The caller appends `transition.events` to the journal, adopts `transition.state`, starts `transition.commands`, and only
-then responds. A rejected request raises a typed error and produces no events.
+The caller appends `transition.events` to the journal, adopts `transition.state`, starts the commands that are newly
+`pending`, and only then responds. A rejected request raises a typed error and produces no events.
 """
 
 from collections.abc import Callable, Mapping
@@ -134,7 +134,6 @@ class Transition:
 
     state: State
     events: tuple[Event, ...] = ()
-    commands: tuple[Command, ...] = ()
     outcome: Outcome = Outcome.ACCEPTED
 
 
@@ -154,8 +153,7 @@ def step(
             break
         after = evolve(after, next_event)
         events.append(next_event)
-    commands = tuple(c for c in pending(after) if c not in pending(state))
-    return Transition(after, tuple(events), commands, outcome)
+    return Transition(after, tuple(events), outcome)
 
 
 def pending(state: State) -> tuple[Command, ...]:

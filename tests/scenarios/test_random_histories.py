@@ -169,7 +169,6 @@ class Histories(RuleBasedStateMachine):
         self.state = transition.state
         # As with store.keep_rounds = 1, swept at once.
         self.deleted |= self.adapters.keys() - self.state.required_blobs - {f"adapter-{self.state.round}"}
-        assert all(command in pending(self.state) for command in transition.commands)
         if isinstance(request, SubmitUpdate) and transition.outcome is Outcome.ACCEPTED:
             assert transition.events[0] == UpdateAccepted(request.client_id, request.update)
             assert request.lease_token == held, "a dead lease was honoured"

@@ -49,7 +49,8 @@ def test_a_round_fixes_cohort_ranks_and_order() -> None:
 
 def test_a_round_closes_when_every_client_has_uploaded() -> None:
     state = after(*trains(CEM), *trains(ADA), claims(BOB), start=started())
-    commands = transition(state, uploads(BOB)).commands
+    assert not pending(state)
+    commands = pending(transition(state, uploads(BOB)).state)
     inputs = (contribution(ADA, 2), contribution(BOB, 4), contribution(CEM, 8))
     assert commands == (Aggregate(number=1, attempt=1, previous_digest="adapter-0", inputs=inputs),)
 
