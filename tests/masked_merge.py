@@ -6,10 +6,10 @@ from pathlib import Path
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import Layout, StoredAdapter, WireDtype
 from raflora.common.lora.core_matrix import without_cores
-from raflora.coordinator.aggregation.merge import AggregationResult
+from raflora.coordinator.aggregation.merge import AggregationResult, RoundMerge
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.momentum import Momentum
-from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, MaskedSum, apply_sum, mean_change
+from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, MaskedSum, mean_change
 
 
 @dataclass(frozen=True)
@@ -34,4 +34,5 @@ def aggregate_masked(job: MaskedJob) -> tuple[AggregationResult, MaskedSum]:
     spec = without_cores(job.spec)
     previous = StoredAdapter(job.previous, Layout(spec, job.global_rank, WireDtype.FLOAT32))
     mean = mean_change(job.inputs, job.spec, job.global_rank)
-    return apply_sum(previous, mean, job.options, job.levels, job.momentum, balances=job.balances), mean
+    is_balanced = job.balances and mean.has_cores
+    return RoundMerge(previous, mean, job.options, job.levels, job.momentum, is_balanced).run(), mean

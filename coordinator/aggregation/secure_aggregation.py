@@ -16,8 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raflora.common.errors import CorruptTransfer, InvalidRequest
-from raflora.common.lora.adapter import CORE, Adapter, AdapterSpec, Array, Factors
-from raflora.common.lora.codec import StoredAdapter, name_of_lora_A, name_of_lora_B
+from raflora.common.lora.adapter import CORE, AdapterSpec, Array, Factors
+from raflora.common.lora.codec import name_of_lora_A, name_of_lora_B
 from raflora.common.lora.core_matrix import name_of_core, slice_core_names
 from raflora.common.recipe.families import layer_factor
 from raflora.common.secure_aggregation import crypto
@@ -31,9 +31,7 @@ from raflora.common.secure_aggregation.wide_sum import WideWords
 from raflora.common.system.threads import in_threads
 from raflora.coordinator.aggregation.clipping import Clipping
 from raflora.coordinator.aggregation.low_rank import Matrix
-from raflora.coordinator.aggregation.merge import AggregationResult, RoundMerge
-from raflora.coordinator.aggregation.method import MethodOptions
-from raflora.coordinator.aggregation.momentum import Momentum
+from raflora.coordinator.aggregation.merge import AggregationResult
 from raflora.coordinator.aggregation.report import Participation
 from raflora.coordinator.aggregation.summed_changes import SummedChanges, SummedPiece
 from raflora.coordinator.aggregation.terms import ModuleRound
@@ -100,19 +98,6 @@ class MaskedSum:
     def blame(self, module: ModuleRound) -> str:  # noqa: ARG002
         """See RoundInputs."""
         return "secure aggregation hides whose update is the largest"
-
-
-def apply_sum(
-    previous: Adapter | StoredAdapter,
-    mean: MaskedSum,
-    options: MethodOptions,
-    levels: Sequence[int],
-    momentum: Momentum | None,
-    *,
-    balances: bool = True,
-) -> AggregationResult:
-    """Return the global adapter that follows from an unmasked sum."""
-    return RoundMerge(previous, mean, options, tuple(levels), momentum, balances and mean.has_cores).run()
 
 
 def mean_change(inputs: MaskedInputs, spec: AdapterSpec, global_rank: int) -> MaskedSum:

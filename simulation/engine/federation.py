@@ -26,10 +26,10 @@ from raflora.common.recipe.update_weight import update_weight
 from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
 from raflora.common.secure_aggregation.roster import Attempt
 from raflora.common.secure_aggregation.training_roster import steps_in
-from raflora.coordinator.aggregation.merge import AggregationResult
+from raflora.coordinator.aggregation.merge import AggregationResult, RoundMerge
 from raflora.coordinator.aggregation.methods.hetlora import pruned_rank
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
-from raflora.coordinator.aggregation.secure_aggregation import MaskedSum, apply_sum
+from raflora.coordinator.aggregation.secure_aggregation import MaskedSum
 from raflora.coordinator.federation.requests import (
     AbortRound,
     Fail,
@@ -351,7 +351,8 @@ class _RoundDriver(Driver):
             trained = {each.client_id: self._trained[each.client_id] for each in inputs}
             attempt = Attempt("", command.number, command.attempt)
             total = total or secure_sum(manifest, attempt, trained, state.change_bounds)
-            merged = apply_sum(previous, total, options, state.rank_levels, momentum, balances=balances)
+            is_balanced = balances and total.has_cores
+            merged = RoundMerge(previous, total, options, state.rank_levels, momentum, is_balanced).run()
         else:
             rule = change_rule(manifest, state)
             run = self.setup.work.run if isinstance(self.setup.work, ParallelWork) else map

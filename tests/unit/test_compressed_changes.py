@@ -23,8 +23,9 @@ from raflora.common.secure_aggregation.narrow_words import (
 )
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 from raflora.common.secure_aggregation.training_roster import with_narrow_words
+from raflora.coordinator.aggregation.merge import RoundMerge
 from raflora.coordinator.aggregation.method import MethodOptions
-from raflora.coordinator.aggregation.secure_aggregation import apply_sum, mean_change
+from raflora.coordinator.aggregation.secure_aggregation import mean_change
 from raflora.coordinator.federation.events import AdapterPublished
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.global_adapter.merging import MergedRound
@@ -155,7 +156,7 @@ def test_the_status_warns_if_the_largest_sites_drop_out_of_a_narrow_sum(tmp_path
     previous, trained = trained_at(tmp_path, SPEC, sites, 2)
     inputs, _ = summed(tmp_path, with_narrow_words(roster, (10.0, 10.0)), kept, trained, lost)
     options = MethodOptions("raflora-factors")
-    result = apply_sum(previous, mean_change(inputs, SPEC, 2), options, (2,), None)
+    result = RoundMerge(previous, mean_change(inputs, SPEC, 2), options, (2,)).run()
     record = RoundRecord(1, 1, "", 0, 0, 0, (), MergedRound(result.adapter, "", result.report, 0.0).to_json())
     assert any("coarsely rounded in round 1" in each.sentence for each in training_warnings([record], options)) == warns
     assert ('"has_coarse_sum": true' in record.report_json) == warns
