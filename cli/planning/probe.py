@@ -118,7 +118,7 @@ async def measure_machine(
         async with trainer.turn("probe", on_wait=screen.waits):
             answer = await run_measurements(ProbeContext(settings, handshake, measuring.steps, trainer), space, screen)
         trainer.turns.give_back()  # joining goes on in this process, and would wait for its own lock
-    return ProbeReport(settings, space, answer, _save_probe(settings, handshake, space, answer), handshake)
+    return ProbeReport(settings, space, answer, _save_probe(settings, handshake, space, answer))
 
 
 def _check(settings: WorkerConfig, asked: LaunchOptions, measuring: ProbeOptions) -> None:

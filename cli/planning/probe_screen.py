@@ -15,7 +15,6 @@ from raflora.cli.support.formatting import NOTHING, counted, percent, plain
 from raflora.cli.support.output import LiveScreen, open_table, stderr_console
 from raflora.common.tasks import Input, task_spec
 from raflora.common.text.formatting import human_bytes
-from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.agent.profiling.measurement import (
     FILE_NAME,
     Attempt,
@@ -39,7 +38,6 @@ class ProbeReport:
     space: SearchSpace
     answer: SearchResult
     probe: Probe | None
-    handshake: HandshakeResult | None = None
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,6 @@
 The model stays loaded across rounds and runs. This module does not sample clients, aggregate or write files.
 """
 
-import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -275,8 +274,6 @@ def load_work(prepared: PreparedExperiment, *, lora_rank: int, is_private: bool 
 
     `is_private` says that it will be trained with DP-SGD. Raises ModelError or InvalidRequest.
     """
-    # Accelerate would otherwise search sys.path for the unused LOMO optimizer twice per step.
-    sys.modules.setdefault("lomo_optim", None)  # type: ignore[arg-type] # None marks the module as missing
     # The seed affects only PEFT's initial factors, which every slice replaces.
     model = load_model(prepared.model_config, prepared.order(lora_rank=lora_rank, seed=0), is_private=is_private)
     examples = Examples(

@@ -100,7 +100,7 @@ def family(folder, kind, **settings):
 
 
 def token_layers(model):
-    return set(filter(model.is_token_layer, model.layers))
+    return model.token_layers
 
 
 @pytest.mark.parametrize("kind", FAMILIES)
@@ -153,7 +153,7 @@ def preparation_of(model):
 def test_nothing_is_withheld_above_cached_blocks(tmp_path):
     model = family(tmp_path, "llama", targets=("layers.1.*",))
     keep_frozen(model, preparation_of(model), LocalData(records(), records(1)))
-    assert not any(map(model.is_token_layer, model.layers))
+    assert not model.token_layers
 
 
 def changed_layers(model, privacy=None, **plan):

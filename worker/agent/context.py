@@ -68,7 +68,6 @@ class JoinTerms:
     statistics_layer: OutputLayer | None = None  # None: this site offered no head statistics
     class_counts: CountsStatus | None = None  # as in ReportOffer
     offered: Mapping[str, bool] = field(default_factory=dict)  # by the name of each quantity that is asked for
-    sums_reports: bool = False  # as in HandshakeResult
     is_summing: bool = False  # evaluations leave this site only in secure sums
     summary: DataSummary | None = None  # what it adds to each of them
     scale: TargetRange | None = None  # of a regression's metrics in them

@@ -321,7 +321,6 @@ class Agent:
             statistics_layer=layer,
             class_counts=offer.counts,
             offered={one.name: one.name in offer.sent for one in offer.statuses},
-            sums_reports=handshake.sums_reports,
             is_summing=sums,
             summary=summed,
             scale=scale_of(handshake.model.task, handshake.model.labels) if sums else None,

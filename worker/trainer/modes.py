@@ -17,7 +17,7 @@ def evaluation_mode(model: nn.Module) -> Iterator[None]:
     model.eval()
     try:
         # Not inference_mode: tensors that the model caches here (a position table) could not be used in training.
-        # Autocast as the Trainer does, so that a float32 head accepts the output of a bfloat16 base model.
+        # Autocast as in training, so that a float32 head accepts the output of a bfloat16 base model.
         with torch.no_grad(), torch.autocast(device.type, dtype, enabled=dtype != torch.float32):
             yield
     finally:

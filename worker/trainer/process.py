@@ -253,4 +253,4 @@ def _set_up_libraries(config: WorkerConfig) -> None:
     if config.model.offline:
         constants.HF_HUB_OFFLINE = True
     silence_libraries()
-    import raflora.worker.trainer.model.adapter  # noqa: F401, PLC0415 - with PEFT and the Trainer
+    import raflora.worker.trainer.model.adapter  # noqa: F401, PLC0415 - with PEFT

@@ -44,7 +44,6 @@ from raflora.worker.readers.rows import DataError, Row, by_file, is_null
 TEXTS = "sequence-classification"
 CAUSAL_LM = "causal-lm"
 ENTITIES = "token-classification"
-FEATURES = "feature-classification"
 _SAMPLE = 1000  # records from which the format is inferred
 
 

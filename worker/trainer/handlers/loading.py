@@ -77,7 +77,7 @@ def load(config: WorkerConfig, request: Load, link: AgentLink) -> tuple[Session,
         has_reference=order.has_reference,
     )
     _add_chat(session, request, base_folder)
-    # The Trainer collects garbage every round; freeze the long-lived objects so that they are not scanned.
+    # Freeze the long-lived objects, so that later collections of garbage do not scan them.
     gc.collect()
     gc.freeze()
     return session, _loaded(session, request, token_layers)

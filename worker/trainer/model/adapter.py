@@ -98,10 +98,6 @@ class LiveAdapter:
         """The layers whose input may depend on the token alone. All processes of a group must first ask together."""
         return find_token_layers(self.live, self.layers, task_spec(self.task_name), self.device)
 
-    def is_token_layer(self, name: str) -> bool:
-        """Return whether the layer is one of `token_layers`."""
-        return name in self.token_layers
-
 
 @dataclass(kw_only=True)
 class AdaptedModel(LiveAdapter):

@@ -1,6 +1,6 @@
 """The self-test's cases. Each trains with the worker's own code, and is compared with a reference on the CPU.
 
-The reference is a plain backward pass in float32, without the Trainer, micro-batches, quantization or checkpointing.
+The reference is a plain backward pass in float32, without our loop, micro-batches, quantization or checkpointing.
 """
 
 from collections.abc import Mapping
@@ -33,7 +33,7 @@ from raflora.worker.trainer_protocol import ModelOrder, Privacy
 
 _STEPS = 6  # float16 may skip its first steps while it finds a loss scale
 _CLIP = 0.01  # below the norm of every example's gradient
-_NEVER_CLIPPED = 1e9  # not 0, because the Trainer undoes float16's loss scale when it clips
+_NEVER_CLIPPED = 1e9
 _FITTING_EXAMPLES = 2
 _IMPOSSIBLE_BYTES = 1 << 50
 _LOSS_TOLERANCE = 0.01

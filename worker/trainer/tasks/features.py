@@ -95,7 +95,7 @@ class FeatureClassifier(PreTrainedModel):  # type: ignore[no-untyped-call]
         attention_mask: torch.Tensor | None = None,  # [batch, tokens], 0 for padding
         labels: torch.Tensor | None = None,
         may_pack: bool = True,  # packing all texts into one row is faster, but mixes the examples in a layer's input
-        **_: Any,  # the Trainer passes num_items_in_batch, but divides by it itself
+        **_: Any,  # a user's Trainer passes num_items_in_batch, but divides by it itself
     ) -> SequenceClassifierOutput:
         """Return the logits [batch, labels] and, if labels are given, the mean cross-entropy."""
         embedded = self.embed(features, attention_mask, may_pack=may_pack).to(self.classifier.weight.dtype)

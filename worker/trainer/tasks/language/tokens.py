@@ -9,7 +9,6 @@ from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
-import structlog
 from transformers import TokenizersBackend
 
 from raflora.worker.data.records.conversations import Conversation, Instruction, PlainText, Record
@@ -33,8 +32,6 @@ type Labeled = tuple[list[int], list[int]]  # token IDs, and labels of equal len
 
 _MAX_REMEMBERED = 64
 _ANSWER = "RafloraAnswer"
-
-log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
