@@ -10,9 +10,12 @@ import atexit
 import json
 import shutil
 import tempfile
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -22,6 +25,7 @@ from tiny_models import tiny_llama
 from transformers import AutoModelForCausalLM
 
 from raflora.common.lora.codec import digest_of, encode
+from raflora.common.secure_aggregation import narrow_words
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.manifest import Manifest
@@ -121,6 +125,7 @@ CASES = {  # the sites' records, and the settings
     "0.11.0, uncompressed": (_UNEQUAL, _of_0_11_0(_UNCOMPRESSED, {"rounds": {"max_passes": None}})),
     "0.12.0": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED)),
     "0.12.0, secure": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED, {"aggregation": _SECURE})),
+    "0.12.0, secure, nearest": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED, {"aggregation": _SECURE})),
     "0.12.0, secure, uncompressed": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED, _UNCOMPRESSED, {"aggregation": _SECURE})),
     "0.12.0, large model": (_UNEQUAL, _of_0_11_0(_UNTIL_LEARNED, {"aggregation": _SUMS})),
 }
@@ -148,6 +153,12 @@ def scale_of(case):
 def with_recipe(setup, changes):
     """Return the federation with other constants, such as "weight_step=84"."""
     return replace(setup, manifest=replace(setup.manifest, recipe_name=f"{setup.manifest.recipe_name} {changes}"))
+
+
+def rounding_of(case):
+    """Return the context in which a case trains. A secure sum rounds at random, unless the case says "nearest"."""
+    halves = SimpleNamespace(add_to=lambda words: words.fill(128))
+    return patch.object(narrow_words, "MaskStream", lambda *_: halves) if "nearest" in case else nullcontext()
 
 
 def trained(setup):
@@ -203,7 +214,8 @@ def _record():
     set_up_logs("text", "error")
     pins = json.loads(FILE.read_text()) if FILE.exists() else {}
     for case in (case for case in CASES if case not in pins):
-        adapter = trained(setup_of(case)).adapter
+        with rounding_of(case):
+            adapter = trained(setup_of(case)).adapter
         projections = [float(f"{each:.6g}") for each in projections_of(products_of(adapter))]
         pins[case] = {"arithmetic": arithmetic(), "digest": digest_of(encode(adapter)), "projections": projections}
         FILE.write_text(json.dumps(pins, indent=1) + "\n")

@@ -11,6 +11,7 @@ from language_pins import (
     UNPINNED,
     distance_to_pin,
     products_of,
+    rounding_of,
     scale_of,
     setup_of,
     tiny_language_model,
@@ -32,10 +33,12 @@ def tolerance_of(case):
     """Another CPU rounds differently, and a compressed value may then fall on the other side of a threshold.
 
     A secure sum rounds at random, so that a step which is longer by a few millionths draws all of its rounding
-    again. That moves the result by up to 12 %, so the uncompressed cases are the ones that pin a secure sum closely.
+    again. That moves the result by up to 12 %, so other cases pin it without compression, or with the nearest value.
     """
     if "uncompressed" in case:
         return 0.002
+    if "nearest" in case:
+        return 0.05  # such a step moves it by up to 3 %
     return 0.16 if "secure" in case else 0.02
 
 
@@ -49,7 +52,8 @@ def _one_thread():
 
 @pytest.mark.parametrize("case", CASES)
 def test_four_rounds_train_the_pinned_adapter(case):
-    finished = trained(setup_of(case))
+    with rounding_of(case):
+        finished = trained(setup_of(case))
     assert distance_to_pin(case, products_of(finished.adapter)) < tolerance_of(case)
     if "private" not in case:
         assert finished.state.training.skips_rounds == ("skipping" in case)
@@ -86,11 +90,12 @@ def test_the_reference_federation_trains_the_default_adapter_without_secure_aggr
 
 
 @pytest.mark.search
-def test_a_step_that_is_a_little_longer_leaves_the_pin_of_todays_secure_sum():
-    case = "0.12.0, secure, uncompressed"
+@pytest.mark.parametrize(("case", "factor"), [("0.12.0, secure, uncompressed", 1.05), ("0.12.0, secure, nearest", 1.1)])
+def test_a_step_that_is_a_little_longer_leaves_the_pin_of_todays_secure_sum(case, factor):
     setup = setup_of(case)
-    longer = with_recipe(setup, f"weight_step={1.05 * setup.manifest.recipe.weight_step}")
-    assert distance_to_pin(case, products_of(trained(longer).adapter)) > tolerance_of(case)
+    with rounding_of(case):
+        longer = trained(with_recipe(setup, f"weight_step={factor * setup.manifest.recipe.weight_step}"))
+    assert distance_to_pin(case, products_of(longer.adapter)) > tolerance_of(case)
 
 
 @pytest.mark.search
