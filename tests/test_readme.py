@@ -10,8 +10,6 @@ from statistics import fmean
 import pytest
 
 from benchmarks.facts import models_in, shares_in
-from benchmarks.site_model_tables import settings_in
-from benchmarks.testbed import MODEL as PYTHIA
 from benchmarks.yardstick import tables
 from raflora.cli.main import main
 
@@ -96,7 +94,7 @@ def clinic_rows():
 
 
 def yardstick_rows(table):
-    return lambda: [row[1:] for row in table(rows_in("yardstick.jsonl"))[1:]]
+    return lambda: [row[1:] for row in table(tables.rows_in())[1:]]
 
 
 def replay_rows():
@@ -126,15 +124,6 @@ def desk_cells():
 def ordinary_rows():
     (chrf,) = (each for each in rows_in("ordinary-task.jsonl")[0]["scores"] if each["metric"] == "chrf")
     return [[f"{100 * value:.0f}"] for value in (chrf["initial"]["value"], chrf["chance"], chrf["estimate"]["value"])]
-
-
-def request_rows():
-    joined = (
-        settings_in(rows_in("site-models.jsonl"))[PYTHIA, "multidogo", 4500].arms["default secure"]["sites"].values()
-    )
-    alone = [site["alone"] for site in joined]
-    figures = (joined, "right"), (alone, "right"), (joined, "others_right"), (alone, "others_right")
-    return [[f"{100 * site[figure]:.0f}" for site in sites] for sites, figure in figures]
 
 
 def privacy_rows():
@@ -201,7 +190,8 @@ def small_budget_rows():
         (RESULTS, "Model", clinic_rows),
         (RESULTS, "Answers of", ordinary_rows),
         (RESULTS, "Data", learned_rows),
-        (RESULTS, "A site's records", request_rows),
+        (RESULTS, "A site's model, in %", yardstick_rows(tables.site_table)),
+        (RESULTS, "Rule switched off", yardstick_rows(tables.ablation_table)),
         (BENCHMARKS, "The clinics on raw records", replay_rows),
         (RESULTS, "Protection", private_language_rows),
         (BENCHMARKS, "Protection, task and metric", privacy_rows),
@@ -217,7 +207,7 @@ def test_a_table_has_the_figures_of_its_file(page, heading, expected):
 
 def test_the_readme_has_the_figures_of_the_results():
     readme = " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
-    rows = rows_in("yardstick.jsonl")
+    rows = tables.rows_in()
 
     def percent(kind):
         runs = (tables.reported(rows, task, kind, tables.EQUAL) for task in tables.compared_tasks(rows))

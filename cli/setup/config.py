@@ -87,7 +87,7 @@ def _tables(
     dotted = ".".join(part.strip("[]") for part in path)
     header = f"[[{dotted}]]" if path and path[-1].startswith("[") else f"[{dotted}]"
     title = f"### `{header}`" if path else "### Top level"
-    about = "" if model in told else _sentence(model.__doc__)
+    about = _sentence(model.__doc__)
     table = "\n".join([_TABLE_HEAD, *_lines(rows)]) if rows else ""
     yield "\n\n".join(part for part in (title, about, table, _cross_reference(elsewhere, rows)) if part)
     for name, section in inner:

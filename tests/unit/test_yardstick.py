@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.yardstick.tables import EQUAL, score_table, time_table
+from benchmarks.yardstick.tables import ABLATIONS, EQUAL, UNEQUAL, ablation_table, score_table, site_table, time_table
 from benchmarks.yardstick.tuning import Tuned, tune
 
 
@@ -19,7 +19,27 @@ def test_runs_for_tuning_and_with_a_changed_default_are_not_reported():
     rows = [row("pooled 0.001 6", 100, 0.9), row("pooled 0.1 6", 0, 0.1), row("default weight_step=1", 0, 0.9)]
     rows += [row("default", 0, 0.2), row("default", 1, 0.4)]
     heading, *table = score_table(rows)
-    assert [cells[heading.index("snips")] for cells in table[:3]] == ["not run", "not run", "30 (20 to 40)"]
+    shown = {cells[0]: cell for cells in table if (cell := cells[heading.index("snips")]) != "not run"}
+    assert shown == {"raFLoRA, 3 sites of rank 32": "30 (20 to 40)"}
+
+
+def test_a_site_alone_has_the_settings_of_pooled_training_and_is_scored_by_topic():
+    sites = {"site0": {"site0": 0.8, "site1": 0.1}, "site1": {"site0": 0.3, "site1": 0.6}}
+    rows = [row("pooled 0.001 6", 100, 0.9), row("pooled 0.1 6", 100, 0.1)]
+    rows += [row("alone 0.001 6", 0, 0.45, sites=sites), row("alone 0.1 6", 0, 0.0, sites={})]
+    heading, *table = site_table(rows)
+    assert [cells[heading.index("snips")] for cells in table] == ["70", "not run", "20", "not run"]
+
+
+def test_an_ablation_is_timed_beside_the_rounds_of_the_default():
+    unchanged = row("default", 100, 0.5, loss=0.7, seconds=60, local_pass_seconds=10)
+    changed = row(ABLATIONS["Clipping"], 100, 0.4, loss=0.8, seconds=45)
+    cells = dict(ablation_table([each | {"layout": UNEQUAL} for each in (unchanged, changed)]))
+    assert [cells[rule] for rule in ("None", "Clipping", "Shrinkage")] == [
+        "50 %, loss 0.70, 50 s",
+        "40 %, loss 0.80, 45 s",
+        "not run",
+    ]
 
 
 @pytest.mark.parametrize(("right", "shown"), [(0.3, "25"), (0.5, "not reached in 1 of 1")])
