@@ -209,13 +209,14 @@ def test_the_readme_has_the_figures_of_the_results():
     readme = " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
     rows = tables.rows_in()
 
-    def percent(kind):
-        runs = (tables.reported(rows, task, kind, tables.EQUAL) for task in tables.compared_tasks(rows))
+    def percent(kind, layout=tables.EQUAL):
+        runs = (tables.reported(rows, task, kind, layout) for task in tables.compared_tasks(rows))
         return f"{100 * fmean(fmean(map(tables.mean_right, seeds)) for seeds in runs):.0f} %"
 
     assert f"get {percent('default')} of the answers right" in readme
     assert (
         f"Tuned FedAvg gets {percent('fedavg')}, and tuned training on the pooled records {percent('pooled')}" in readme
     )
+    assert f"Six sites of ranks 16 and 4 get {percent('default', tables.UNEQUAL)}" in readme
     _, others, general, _ = map(fmean, percentages("real"))
     assert f"answers {others:.0f} % of the questions on the other clinics' facts, and keeps {general:.0f} %" in readme

@@ -7,7 +7,7 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.testbed import MODEL
-from benchmarks.yardstick.tasks import TASKS, TUNING_SEED
+from benchmarks.yardstick.tasks import FACTS, TASKS, TUNING_SEED
 from benchmarks.yardstick.tuning import TUNED_AS
 
 type Row = dict[str, Any]
@@ -17,15 +17,14 @@ RECORDS = 600
 EQUAL = "3-equal"
 UNEQUAL = "6-unequal"
 # By title, the kind of arm and its layout.
-RUNS = {
-    "Always the same answer": ("constant", EQUAL),
-    "Each of 3 sites alone": ("alone", EQUAL),
+HEADLINE = {
     "Pooled, tuned": ("pooled", EQUAL),
     "FedAvg, tuned, 3 sites of rank 32": ("fedavg", EQUAL),
     "raFLoRA, 3 sites of rank 32": ("default", EQUAL),
     "raFLoRA, 4 sites of rank 16 and 2 of rank 4": ("default", UNEQUAL),
     "raFLoRA, 3 sites held to rank 4": ("default", "3-unequal"),
 }
+RUNS = {"Always the same answer": ("constant", EQUAL), "Each of 3 sites alone": ("alone", EQUAL), **HEADLINE}
 # By the rule that it lacks, an arm. They are compared on validation records, where the ranks differ.
 ABLATIONS = {
     "None": "default",
@@ -63,8 +62,8 @@ def reported(rows: Iterable[Row], task: str, kind: str, layout: str) -> list[Row
 
 
 def compared_tasks(rows: Sequence[Row]) -> list[str]:
-    """Return the tasks that have every run."""
-    return [task for task in TASKS if all(reported(rows, task, *run) for run in RUNS.values())]
+    """Return the public tasks that have every run of the headline."""
+    return [task for task in TASKS if task != FACTS and all(reported(rows, task, *run) for run in HEADLINE.values())]
 
 
 def score_table(rows: Sequence[Row]) -> list[list[str]]:
@@ -92,12 +91,14 @@ def _right_at_sites(row: Row, *, is_own: bool) -> float:
 
 
 def ablation_table(rows: Sequence[Row]) -> list[list[str]]:
-    """Return the right validation answers, the loss and the rounds' CPU time of six unequal sites."""
+    """Return the right validation answers, the loss and the rounds' CPU time of six unequal sites, where run."""
     runs = {(row["arm"], row["task"]): row for row in rows if (row["seed"], row["layout"]) == (TUNING_SEED, UNEQUAL)}
     tasks = [task for task in TASKS if ("default", task) in runs]
     table = [["Rule switched off", *tasks]]
     for rule, arm in ABLATIONS.items():
-        table.append([rule, *(_outcome(runs[arm, task]) if (arm, task) in runs else _MISSING for task in tasks)])
+        cells = [_outcome(runs[arm, task]) if (arm, task) in runs else _MISSING for task in tasks]
+        if set(cells) - {_MISSING}:
+            table.append([rule, *cells])
     return table
 
 

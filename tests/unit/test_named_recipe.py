@@ -99,3 +99,8 @@ def test_a_recipe_that_cannot_work_is_refused():
         config_with("training.recipe=classifier")
     with pytest.raises(ConfigError, match=r'training\.recipe "chat" trains rank slices'):
         check_settings(config_with("training.recipe=chat", protection="private"))
+
+
+def test_a_site_knows_the_recipe_also_if_the_coordinator_names_only_muon():
+    assert handshake_result_of(pb.HandshakeResponse(uses_adapter_muon=True)).has_recipe_5
+    assert not handshake_result_of(pb.HandshakeResponse()).has_recipe_5

@@ -57,6 +57,7 @@ def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
         model=_read(ModelRequest, answer.model),
         has_extra_core=answer.trains_core_beside,
         gives_whole_adapter=answer.hands_out_remainder,
+        has_recipe_5=answer.has_recipe_5 or answer.uses_adapter_muon,  # Muon implies it, and the consent depends on it
     )
 
 
