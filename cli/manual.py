@@ -80,7 +80,7 @@ _TOPICS = {
     "plan": "estimate forecast",
     "reliability": "crash-recovery fault-tolerance resume-from-checkpoint",
     "reliability#failure-modes": "fault-matrix",
-    "results#how-does-the-default-compare-with-fedavg-and-pooled-training": "centralized-training pooled pooled-training",
+    "results": "centralized-training pooled pooled-training",
     "run-a-federation": "coordinator init start",
     "run-a-federation#run-with-docker-compose": "docker docker-compose",
     "secure-aggregation": "masked-sums secagg",
