@@ -91,7 +91,7 @@ def _right_at_sites(row: Row, *, is_own: bool) -> float:
 
 
 def ablation_table(rows: Sequence[Row]) -> list[list[str]]:
-    """Return the right validation answers, the loss and the rounds' CPU time of six unequal sites, where run."""
+    """Return the right validation answers and the loss of six unequal sites, where run."""
     runs = {(row["arm"], row["task"]): row for row in rows if (row["seed"], row["layout"]) == (TUNING_SEED, UNEQUAL)}
     tasks = [task for task in TASKS if ("default", task) in runs]
     table = [["Rule switched off", *tasks]]
@@ -103,8 +103,7 @@ def ablation_table(rows: Sequence[Row]) -> list[list[str]]:
 
 
 def _outcome(row: Row) -> str:
-    seconds = row["seconds"] - row.get("local_pass_seconds", 0)  # only the unchanged default makes the local pass
-    return f"{100 * mean_right(row):.0f} %, loss {row['loss']:.2f}, {seconds:.0f} s"
+    return f"{100 * mean_right(row):.0f} %, loss {row['loss']:.2f}"
 
 
 def time_table(rows: Sequence[Row]) -> list[list[str]]:

@@ -31,11 +31,11 @@ def test_a_site_alone_has_the_settings_of_pooled_training_and_is_scored_by_topic
     assert [cells[heading.index("snips")] for cells in table] == ["70", "not run", "20", "not run"]
 
 
-def test_an_ablation_is_timed_beside_the_rounds_of_the_default():
-    unchanged = row("default", 100, 0.5, loss=0.7, seconds=60, local_pass_seconds=10)
-    changed = row(ABLATIONS["Clipping"], 100, 0.4, loss=0.8, seconds=45)
+def test_the_ablations_that_were_run_stand_beside_the_default():
+    unchanged = row("default", 100, 0.5, loss=0.7)
+    changed = row(ABLATIONS["Clipping"], 100, 0.4, loss=0.8)
     _, *table = ablation_table([each | {"layout": UNEQUAL} for each in (unchanged, changed)])
-    assert table == [["None", "50 %, loss 0.70, 50 s"], ["Clipping", "40 %, loss 0.80, 45 s"]]
+    assert table == [["None", "50 %, loss 0.70"], ["Clipping", "40 %, loss 0.80"]]
 
 
 @pytest.mark.parametrize(("right", "shown"), [(0.3, "25"), (0.5, "not reached in 1 of 1")])
