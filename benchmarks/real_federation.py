@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ from pathlib import Path
 from socket import socket
 from typing import Any
 
+import tomlkit
 from tenacity import Retrying, stop_after_delay, wait_fixed
 
 from raflora.common.settings import environment_with
@@ -26,6 +28,7 @@ class Site:
     name: str
     records: Sequence[Mapping[str, Any]]
     rank: int
+    settings: Sequence[str] = ()  # for its worker's `--set`
 
 
 @dataclass(frozen=True)
@@ -36,13 +39,21 @@ class Cost:
     peak_gb: float  # of the largest process
 
 
-def run_federation(folder: Path, sites: Sequence[Site], init: Sequence[str]) -> dict[str, Cost]:
-    """Run it to its end, and return the cost of `init` and of each site. A site's state and log are under its name."""
+def run_federation(
+    folder: Path, sites: Sequence[Site], init: Sequence[str], sections: Mapping[str, Any] | None = None
+) -> dict[str, Cost]:
+    """Run it to its end, and return the cost of `init` and of each site. A site's state and log are under its name.
+
+    `sections` take the place of those that `init` has written.
+    """
     folder.mkdir(parents=True)
     with socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
     costs = {"init": run(folder, "init", [*RAFLORA, "init", "fed", "--name", "localhost", "--port", str(port), *init])}
+    if sections:
+        file = folder / "fed/federation.toml"
+        file.write_text(tomlkit.dumps({**tomllib.loads(file.read_text()), **sections}))
     for site in sites:
         write_records(folder / f"{site.name}.jsonl", site.records)
         run(folder, "add", [*RAFLORA, "site", "add", site.name, "--folder", "fed", "--out", f"{site.name}.token"])
@@ -74,7 +85,7 @@ def write_records(path: Path, records: Iterable[Mapping[str, Any]]) -> None:
 
 def _joining(site: Site) -> list[str]:
     files = ["--join", f"{site.name}.token", "--data", f"{site.name}.jsonl"]
-    return [*RAFLORA, "worker", *files, "--rank", str(site.rank), "--yes"]
+    return [*RAFLORA, "worker", *files, "--rank", str(site.rank), "--yes", *(f"--set={each}" for each in site.settings)]
 
 
 def _started(

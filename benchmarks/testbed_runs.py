@@ -80,12 +80,17 @@ def manifest_of(bed: Testbed, kind: str, words: Sequence[str], global_rank: int)
 
 def _settings(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -> dict[str, dict[str, Any]]:
     if kind == "fedavg":
-        return {
-            "adapter": {"global_rank": min(site.rank for site in bed.sites)},
-            "aggregation": {"method": "fedit"},
-            "training": {"learning_rate": float(words[0]), "batch_size": RECIPE_5.batch_size, "local_epochs": 1},
-        }
+        return fedavg_settings(min(site.rank for site in bed.sites), float(words[0]))
     return default_settings(global_rank, TASK, masked="secure" in words)
+
+
+def fedavg_settings(rank: int, rate: float) -> dict[str, dict[str, Any]]:
+    """Return the sections that make a federation FedAvg with AdamW."""
+    return {
+        "adapter": {"global_rank": rank, "target_modules": ["all-linear"]},
+        "aggregation": {"method": "fedit"},
+        "training": {"learning_rate": rate, "batch_size": RECIPE_5.batch_size, "local_epochs": 1},
+    }
 
 
 def trained_alone(bed: Testbed, site: SimulatedClient, rate: float, passes: int) -> SiteAdapter:

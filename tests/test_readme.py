@@ -11,6 +11,7 @@ import pytest
 
 from benchmarks.facts import models_in, shares_in
 from benchmarks.yardstick import tables
+from benchmarks.yardstick.ablations import ablation_table
 from raflora.cli.main import main
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -121,11 +122,6 @@ def desk_cells():
     return [f"{100 * sum(known) / sum(facts):.0f}", "-", f"{100 * right:.0f}"]
 
 
-def ordinary_rows():
-    (chrf,) = (each for each in rows_in("ordinary-task.jsonl")[0]["scores"] if each["metric"] == "chrf")
-    return [[f"{100 * value:.0f}"] for value in (chrf["initial"]["value"], chrf["chance"], chrf["estimate"]["value"])]
-
-
 def privacy_rows():
     rows = {(row["experiment"], row["arm"]): row for row in measured("epsilon.csv")}
     return [
@@ -188,10 +184,10 @@ def small_budget_rows():
         (RESULTS, "Right answers in %", yardstick_rows(tables.score_table)),
         (RESULTS, "CPU seconds", yardstick_rows(tables.time_table)),
         (RESULTS, "Model", clinic_rows),
-        (RESULTS, "Answers of", ordinary_rows),
+        (RESULTS, "Real federation", yardstick_rows(tables.real_table)),
         (RESULTS, "Data", learned_rows),
         (RESULTS, "A site's model, in %", yardstick_rows(tables.site_table)),
-        (RESULTS, "Rule switched off", yardstick_rows(tables.ablation_table)),
+        (RESULTS, "Rule switched off", lambda: [row[1:] for row in ablation_table(tables.all_rows())[1:]]),
         (BENCHMARKS, "The clinics on raw records", replay_rows),
         (RESULTS, "Protection", private_language_rows),
         (BENCHMARKS, "Protection, task and metric", privacy_rows),

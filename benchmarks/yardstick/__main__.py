@@ -11,12 +11,14 @@ coordinator's state machine and secure sums. An arm is one of
   fedavg, pooled       the same with the rate and the passes that score best on validation records (tuning.py)
   alone                the same with those of pooled training
   constant             always a site's most frequent training answer
-  ablations            the default, and the default without each rule of `ABLATIONS` (tables.py)
+  real, real-fedavg    the default and FedAvg with real processes on the published model (real.py), in runs/yardstick
+  ablations            the default with and without each rule that ablations.py tries in this layout and size
 
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 
 import argparse
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
@@ -28,9 +30,11 @@ from benchmarks import testbed
 from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
 from benchmarks.testbed_sites import Testbed
+from benchmarks.yardstick.ablations import ablation_arms, ablation_table
 from benchmarks.yardstick.arms import LAYOUTS, Figures, load_testbed, run_arm
-from benchmarks.yardstick.tables import ABLATIONS, EQUAL, RECORDS, TABLES, mean_right, rows_in
-from benchmarks.yardstick.tasks import FACTS, TASKS, TUNING_SEED, draw
+from benchmarks.yardstick.real import run_real_arm
+from benchmarks.yardstick.tables import EQUAL, RECORDS, TABLES, UNEQUAL, all_rows, mean_right, rows_in
+from benchmarks.yardstick.tasks import FACTS, TASKS, TUNING_SEED, Draw, draw
 from benchmarks.yardstick.tuning import START_RATES, TUNED_AS, Tuned, tune
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.trainer.quiet import silence_libraries
@@ -38,6 +42,7 @@ from raflora.worker.trainer.quiet import silence_libraries
 _START_PASSES = 6
 _START_PASSES_OF_FACTS = 24  # their files are small, and the first passes teach none
 _OF_EQUAL_RANKS = ("pooled", "alone", "constant")
+_REAL_RUNS = Path("runs/yardstick")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -45,11 +50,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path, help="the folder of the prepared datasets")
     parser.add_argument("--tasks", nargs="*", choices=TASKS, default=TASKS)
-    parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=list(LAYOUTS))
+    parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=[EQUAL, "3-unequal", "6-equal", UNEQUAL])
     parser.add_argument("--model", choices=(testbed.MODEL, testbed.CHAT_MODEL), default=testbed.MODEL)
     parser.add_argument("--records", type=int, default=RECORDS, help="of all sites together")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
-    parser.add_argument("--arms", nargs="+", default=["default", *TUNED_AS, "constant"])
+    parser.add_argument("--arms", nargs="+", default=["default", "pooled", "fedavg", "alone", "constant"])
     parser.add_argument("--results", type=Path, default=Path("runs/yardstick.jsonl"))
     given = parser.parse_args(arguments)
     silence_libraries()
@@ -61,13 +66,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
             for arm in arms:
                 run(arm)
     rows = rows_in(given.results, given.model, given.records)
-    for heading, *table in (build(rows) for build in TABLES):
+    for heading, *table in (*(build(rows) for build in TABLES), ablation_table(all_rows(given.results))):
         print_table(heading, table)
 
 
 def _arms_named(given: argparse.Namespace, task: str, layout: str, name: str) -> list[str]:
     if name == "ablations":
-        return list(ABLATIONS.values())
+        return ablation_arms(layout, given.records)
     if (kind := TUNED_AS.get(name)) is None:
         return [name]
     start = Tuned(START_RATES[kind], _START_PASSES_OF_FACTS if task == FACTS else _START_PASSES)
@@ -82,12 +87,21 @@ def _runner(given: argparse.Namespace, task: str, layout: str, seed: int) -> Ite
     with TemporaryDirectory() as folder:
 
         @cache
+        def drawn() -> Draw:
+            return draw(task, given.data, num_records=given.records, num_sites=LAYOUTS[layout].num_sites, seed=seed)
+
+        @cache
         def bed() -> Testbed:
-            drawn = draw(task, given.data, num_records=given.records, num_sites=LAYOUTS[layout].num_sites, seed=seed)
-            return load_testbed(drawn, LAYOUTS[layout], Path(folder), given.model, holds_out=task != FACTS)
+            return load_testbed(drawn(), LAYOUTS[layout], Path(folder), given.model, holds_out=task != FACTS)
+
+        def figures_of(arm: str) -> Figures:
+            if arm.startswith("real"):
+                kept = _REAL_RUNS / f"{task}-{arm.replace(' ', '-')}-{time.strftime('%Y%m%d-%H%M%S')}"
+                return run_real_arm(drawn(), LAYOUTS[layout], kept, given.model, arm)
+            return run_arm(bed(), seed, arm)
 
         def run(arm: str) -> Figures:
-            rows = run_missing_arms(given.results, setting, [arm], lambda _: run_arm(bed(), seed, arm))
+            rows = run_missing_arms(given.results, setting, [arm], figures_of)
             return next(row for row in rows if (setting | {"arm": arm}).items() <= row.items())
 
         yield run

@@ -37,6 +37,7 @@ LAYOUTS: Mapping[str, Layout] = {
     "3-unequal": Layout(3, (GLOBAL_RANK, 16, 4)),
     "6-equal": Layout(6, (GLOBAL_RANK,)),
     "6-unequal": Layout(6, (GLOBAL_RANK, 16, 4)),
+    "18-equal": Layout(18, (GLOBAL_RANK,)),
 }
 
 

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterable, Sequence
+from itertools import product
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -25,27 +26,19 @@ HEADLINE = {
     "raFLoRA, 3 sites held to rank 4": ("default", "3-unequal"),
 }
 RUNS = {"Always the same answer": ("constant", EQUAL), "Each of 3 sites alone": ("alone", EQUAL), **HEADLINE}
-# By the rule that it lacks, an arm. They are compared on validation records, where the ranks differ.
-ABLATIONS = {
-    "None": "default",
-    "Step weights": "default aggregation.step_weights='unset'",
-    "Three rounds per pass": "default training.epoch_parts=1",
-    "Added passes": "default rounds.max_passes='unset'",
-    "The cooldown": "default training.final_fraction=1",
-    "Longer steps at a low rank": "default max_rank_factor=1",
-    "A lower rate in a long run": "default full_rate_rounds=1000",
-    "Small sites skip rounds": "default rounds.skip_small_sites=false",
-    "Server momentum": "default aggregation.momentum=0",
-    "Shrinkage": "default aggregation.shrinkage='unset'",
-    "Clipping": "default aggregation.max_change='unset'",
-}
 _MISSING = "not run"
 
 
+def all_rows(results: Path = PUBLISHED) -> list[Row]:
+    """Read a results file."""
+    return list(map(json.loads, results.read_text().splitlines()))
+
+
 def rows_in(results: Path = PUBLISHED, model: str = MODEL, records: int = RECORDS) -> list[Row]:
-    """Read the rows of one model and number of records."""
-    rows = map(json.loads, results.read_text().splitlines())
-    return [row for row in rows if (row["model"], row["records"]) == (model, records)]
+    """Read the rows of one model and number of records. A baseline counts only where the default had its records."""
+    rows = [row for row in all_rows(results) if (row["model"], row["records"]) == (model, records)]
+    draws = {(row["task"], row["seed"]) for row in rows if row["arm"] in ("default", "real")}
+    return [row for row in rows if row["seed"] >= TUNING_SEED or (row["task"], row["seed"]) in draws]
 
 
 def mean_right(row: Row) -> float:
@@ -90,22 +83,6 @@ def _right_at_sites(row: Row, *, is_own: bool) -> float:
     return fmean(share for site, owner, share in scores if (site == owner) == is_own)
 
 
-def ablation_table(rows: Sequence[Row]) -> list[list[str]]:
-    """Return the right validation answers and the loss of six unequal sites, where run."""
-    runs = {(row["arm"], row["task"]): row for row in rows if (row["seed"], row["layout"]) == (TUNING_SEED, UNEQUAL)}
-    tasks = [task for task in TASKS if ("default", task) in runs]
-    table = [["Rule switched off", *tasks]]
-    for rule, arm in ABLATIONS.items():
-        cells = [_outcome(runs[arm, task]) if (arm, task) in runs else _MISSING for task in tasks]
-        if set(cells) - {_MISSING}:
-            table.append([rule, *cells])
-    return table
-
-
-def _outcome(row: Row) -> str:
-    return f"{100 * mean_right(row):.0f} %, loss {row['loss']:.2f}"
-
-
 def time_table(rows: Sequence[Row]) -> list[list[str]]:
     """Return the mean passes and CPU seconds of three equal sites."""
     table = [["CPU seconds", "FedAvg", "raFLoRA", "raFLoRA, to FedAvg's score", "Passes of FedAvg; of raFLoRA"]]
@@ -130,10 +107,20 @@ def _time_to_match(pairs: Sequence[tuple[Row, Row]]) -> str:
     return f"{fmean(found):.0f}"
 
 
+def real_table(rows: Sequence[Row]) -> list[list[str]]:
+    """Return the right answers and the whole CPU time of the real federations of three equal sites."""
+    table = [["Real federation", "Right answers in %", "CPU seconds"]]
+    for task, (title, kind) in product(TASKS, (("FedAvg, tuned", "real-fedavg"), ("raFLoRA", "real"))):
+        if runs := reported(rows, task, kind, EQUAL):
+            seconds = fmean(row["seconds"] for row in runs)
+            table.append([f"{task}: {title}", _percent(map(mean_right, runs)), f"{seconds:.0f}"])
+    return table
+
+
 def _percent(shares: Iterable[float]) -> str:
     percents = [100 * share for share in shares]
     span = f" ({min(percents):.0f} to {max(percents):.0f})" if len(percents) > 1 else ""
     return f"{fmean(percents):.0f}{span}" if percents else _MISSING
 
 
-TABLES = (score_table, site_table, time_table, ablation_table)
+TABLES = (score_table, site_table, time_table, real_table)

@@ -27,7 +27,7 @@ class Draw:
 
 
 def draw(task: str, data: Path, *, num_records: int, num_sites: int, seed: int) -> Draw:
-    """Give each of six sites a topic, or each of three sites two. The pooled records are the same in both cases."""
+    """Divide six topics evenly among the sites. The pooled records are the same for any number of sites."""
     if task == FACTS:
         train, _, test = invented_facts.price_lists(seed, num_records // _RECORDS_PER_FACT, _WORDINGS)
         return Draw(_by_site(_by_topic(train), num_sites), _by_site(_by_topic(test), num_sites))
@@ -101,9 +101,11 @@ def _by_topic(records: Sequence[Record]) -> list[list[Record]]:
 
 def _by_site(topics: Sequence[Sequence[Record]], num_sites: int) -> dict[str, list[Record]]:
     sites: dict[str, list[Record]] = {}
+    sites_per_topic = max(1, num_sites // len(topics))
     for number, records in enumerate(topics):
-        name = f"site{number * num_sites // len(topics)}"
-        sites.setdefault(name, []).extend(replace(each, site=name) for each in records)
+        for share in range(sites_per_topic):
+            name = f"site{number * num_sites // len(topics) + share}"
+            sites.setdefault(name, []).extend(replace(each, site=name) for each in records[share::sites_per_topic])
     for name, records in sites.items():
         Random(name).shuffle(records)  # noqa: S311
     return sites

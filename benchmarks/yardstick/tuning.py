@@ -19,7 +19,7 @@ class Tuned:
 
 
 START_RATES: Mapping[str, float] = {"pooled": 1e-3, "fedavg": 2e-3}
-TUNED_AS: Mapping[str, str] = {"pooled": "pooled", "fedavg": "fedavg", "alone": "pooled"}
+TUNED_AS: Mapping[str, str] = {"pooled": "pooled", "fedavg": "fedavg", "alone": "pooled", "real-fedavg": "fedavg"}
 
 
 def tune(start: Tuned, score: Callable[[Tuned], float]) -> Tuned:
