@@ -13,12 +13,10 @@ from socket import socket
 from typing import Any
 
 import tomlkit
-from tenacity import Retrying, stop_after_delay, wait_fixed
 
 from raflora.common.settings import environment_with
 
 RAFLORA = (sys.executable, "-m", "raflora")
-_START_SECONDS = 60
 
 
 @dataclass(frozen=True)
@@ -61,15 +59,6 @@ def run_federation(
         _started(stack, folder, "coordinator", [*RAFLORA, "coordinator", "--config", "fed/federation.toml"])
         workers = {site.name: _started(stack, folder, site.name, _joining(site)) for site in sites}
         return costs | {name: _finished(worker, folder / f"{name}.log") for name, worker in workers.items()}
-
-
-def final_status(folder: Path) -> dict[str, Any]:
-    """Return the status of a federation that has run, from a coordinator that is started for it."""
-    asking = [*RAFLORA, "status", "--identity", "fed/operator", "--format", "json"]
-    with ExitStack() as stack:
-        _started(stack, folder, "restarted", [*RAFLORA, "coordinator", "--config", "fed/federation.toml"])
-        until_up = Retrying(stop=stop_after_delay(_START_SECONDS), wait=wait_fixed(1), reraise=True)
-        return dict(json.loads(until_up(subprocess.check_output, asking, cwd=folder, stderr=subprocess.DEVNULL)))
 
 
 def run(folder: Path, name: str, command: Sequence[str], typed: str = "") -> Cost:

@@ -57,6 +57,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--arms", nargs="+", default=["default", "pooled", "fedavg", "alone", "constant"])
     parser.add_argument("--results", type=Path, default=Path("runs/yardstick.jsonl"))
     given = parser.parse_args(arguments)
+    if "ablations" in given.arms and given.seeds != [TUNING_SEED]:
+        parser.error(f"the ablations are scored on validation records, so give --seeds {TUNING_SEED}")
     silence_libraries()
     set_up_logs("text", "error")
     for seed, task, layout in product(given.seeds, given.tasks, given.layouts):

@@ -1,4 +1,4 @@
-"""The default without its rules, each where it acts, on validation records. testbed_runs.py explains the words."""
+"""The default without its rules, on validation records. testbed_runs.py explains the words."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -41,10 +41,10 @@ ABLATIONS = (
     Ablation("A lower rate in a long run", _FULL_RATE),
     Ablation("A lower rate in a long run", _FULL_RATE, EQUAL, 4000),
     Ablation("Shrinkage", _NO_SHRINKAGE),
-    Ablation("Shrinkage, with plain updates", _NO_SHRINKAGE, "3-unequal", shared_words=_PLAIN),
+    Ablation("Shrinkage, in a federation without secure aggregation", _NO_SHRINKAGE, "3-unequal", shared_words=_PLAIN),
     Ablation("Three rounds per pass", _NO_PARTS),
-    Ablation("The last four rules together", _WITHOUT_FOUR),
-    Ablation("The last four rules together", _WITHOUT_FOUR, EQUAL),
+    Ablation("Momentum, the lower rate, shrinkage and three rounds", _WITHOUT_FOUR),
+    Ablation("The lower rate and three rounds", _WITHOUT_FOUR, EQUAL),  # the other two do not act there
     Ablation("Small sites skip rounds", "rounds.skip_small_sites=false"),
     Ablation("Clipping", "aggregation.max_change='unset'"),
     Ablation("Secure aggregation and its limit on ranks", _PLAIN, "3-unequal"),
@@ -60,10 +60,10 @@ def ablation_table(rows: Sequence[Row]) -> list[list[str]]:
     """Return the right answers with and without each rule that was tried."""
     tried = (row for row in rows if (row["model"], row["seed"]) == (MODEL, TUNING_SEED))
     percents = {(row["task"], row["layout"], row["records"], row["arm"]): 100 * mean_right(row) for row in tried}
-    table = [["Rule switched off", "Sites; records", *TASKS]]
+    table = [["Rule switched off", "Sites, ranks, records", *TASKS]]
     for each in ABLATIONS:
         pairs = [[percents.get((task, each.layout, each.records, arm)) for arm in each.arms] for task in TASKS]
         cells = ["-" if None in pair else "{:.0f} → {:.0f}".format(*pair) for pair in pairs]
         if set(cells) != {"-"}:
-            table.append([each.rule, f"{each.layout.replace('-', ' ')}; {each.records:,}", *cells])
+            table.append([each.rule, f"{each.layout.replace('-', ', ')}, {each.records:,}", *cells])
     return table

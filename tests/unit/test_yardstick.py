@@ -48,7 +48,7 @@ def test_an_ablation_stands_beside_the_control_of_its_own_federation():
     setting = {"model": MODEL, "layout": "18-equal", "records": 1200}
     rows = [row(control, 100, 0.5) | setting, row(changed, 100, 0.4) | setting]
     rows += [row(control, 100, 0.9) | setting | {"records": 600}, row(changed, 0, 0.9) | setting]
-    assert ablation_table(rows)[1:] == [["Server momentum", "18 equal; 1,200", "-", "50 → 40", "-", "-", "-"]]
+    assert ablation_table(rows)[1:] == [["Server momentum", "18, equal, 1,200", "-", "50 → 40", "-", "-", "-"]]
 
 
 def test_real_fedavg_has_the_settings_that_were_tuned_in_the_simulation():
