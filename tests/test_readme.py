@@ -216,3 +216,12 @@ def test_the_readme_has_the_figures_of_the_results():
     assert f"Six sites of ranks 16 and 4 get {percent('default', tables.UNEQUAL)}" in readme
     _, others, general, _ = map(fmean, percentages("real"))
     assert f"answers {others:.0f} % of the questions on the other clinics' facts, and keeps {general:.0f} %" in readme
+
+
+def test_the_results_have_the_figures_of_the_long_runs():
+    results = " ".join((ROOT / RESULTS).read_text(encoding="utf-8").split())
+    runs = {(row["source"], "full_rate_rounds" in row["arm"]): row["global"] for row in rows_in("long-runs.jsonl")}
+    lower, full = (f"{100 * fmean(runs['lists', is_full]['right'].values()):.0f} %" for is_full in (False, True))
+    assert f"find {lower} of 120 facts with it, and {full} without" in results
+    (kept, asked), (kept_without, _) = (runs["clinics", is_full]["general"] for is_full in (False, True))
+    assert f"keeps {kept} of {asked} general answers with it, and {kept_without} without" in results
